@@ -100,10 +100,13 @@ pub enum Error {
     /// this only if a thread has panicked while it committed this write along with its own.
     #[error("the write may or may not take effect; once a later write succeeds, read to find out")]
     Unknown,
-    /// This node no longer belongs to the replicated store. Use another node.
+    /// This node no longer belongs to the replicated store. Use another node. While the store stays
+    /// open, the node compares its replica with the group, and its requests fail with
+    /// [`Diverged`](Error::Diverged) instead if the group lacks one of its committed writes.
     #[error(
         "this node was removed from the store; before it is added again, close the store and \
-         delete {}. A node that has left all stores needs a new id and an empty directory",
+         move {} away. Keep those files unless this node has logged that the group has all their \
+         committed writes. A node that has left all stores needs a new id and an empty directory",
         dir.display()
     )]
     Removed {

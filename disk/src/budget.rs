@@ -28,7 +28,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use super::Disk;
+use super::{Disk, blocking};
 
 const PAUSE_FACTOR: u32 = 16;
 /// Replaces `PAUSE_FACTOR` for urgent pacers. A pause of three times the slice gives them a quarter
@@ -40,12 +40,17 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// The write rate of the logs is measured over at least this time.
 const WINDOW: Duration = Duration::from_millis(50);
+/// An operation that takes this long has waited for the device. A faster one proves nothing, because
+/// the page cache serves it even while the device hangs.
+pub(super) const SLOW_OPERATION: Duration = Duration::from_millis(100);
 
 /// The budget for background I/O on one device. A [`Pacer`] draws on it.
 #[derive(Debug)]
 pub struct IoBudget {
     /// The bytes of records that the logs have committed.
     committed: AtomicU64,
+    /// See [`Disk::slow_operations`].
+    slow_operations: AtomicU64,
     schedule: Mutex<Schedule>,
 }
 
@@ -66,7 +71,11 @@ impl Default for IoBudget {
         let now = Instant::now();
         let latest = (now, 0);
         let schedule = Schedule { samples: [latest; 2], latest, end: now, urgent_end: now };
-        Self { committed: AtomicU64::new(0), schedule: Mutex::new(schedule) }
+        Self {
+            committed: AtomicU64::new(0),
+            slow_operations: AtomicU64::new(0),
+            schedule: Mutex::new(schedule),
+        }
     }
 }
 
@@ -89,6 +98,24 @@ impl IoBudget {
     /// Records that a log has committed `len` bytes of records.
     pub fn note_commit(&self, len: u64) {
         self.committed.fetch_add(len, Ordering::Relaxed);
+    }
+
+    /// Records that an operation on the device has ended after this time.
+    pub fn note_operation(&self, took: Duration) {
+        if took >= SLOW_OPERATION {
+            self.slow_operations.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn slow_operations(&self) -> u64 {
+        self.slow_operations.load(Ordering::Relaxed)
+    }
+
+    /// Begins an operation that may wait for the device. It ends when the result is dropped.
+    #[track_caller]
+    pub(super) fn begin(&self, operation: &str) -> Operation<'_> {
+        blocking::assert_allowed(operation);
+        Operation { budget: self, began: Instant::now() }
     }
 
     /// Accounts for a slice of `len` bytes that ended `now`. Returns when the next slice of the
@@ -125,6 +152,19 @@ impl IoBudget {
         let pause = catch_up.unwrap_or(PAUSE_MAX).min(took * factor).min(PAUSE_MAX);
         *end = now.max(*end) + pause;
         *end
+    }
+}
+
+/// Measures one operation on a device.
+#[must_use]
+pub(super) struct Operation<'a> {
+    budget: &'a IoBudget,
+    began: Instant,
+}
+
+impl Drop for Operation<'_> {
+    fn drop(&mut self) {
+        self.budget.note_operation(self.began.elapsed());
     }
 }
 
@@ -194,6 +234,15 @@ mod tests {
 
         let took = Duration::from_millis(took_ms);
         [(); 2].map(|()| (budget.charge(MIB, took, now, false) - now).as_millis())
+    }
+
+    #[test]
+    fn only_an_operation_that_has_waited_shows_that_the_device_works() {
+        let budget = IoBudget::default();
+        for took in [SLOW_OPERATION / 2, SLOW_OPERATION] {
+            budget.note_operation(took);
+        }
+        assert_eq!(budget.slow_operations(), 1);
     }
 
     #[test]

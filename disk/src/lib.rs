@@ -55,6 +55,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 mod atomic_file;
+#[doc(hidden)]
+pub mod blocking;
 mod budget;
 mod buffer;
 pub mod canary;
@@ -154,6 +156,11 @@ pub trait Disk: Send + Sync + fmt::Debug {
     /// Returns the budget for background I/O on this device, or `None` if that is never paced.
     fn io_budget(&self) -> Option<&Arc<IoBudget>> {
         None
+    }
+    /// Counts the operations that have waited long for this device and have then ended, in the whole
+    /// process. While it rises, the device is slow but not hung, even if one write is still queued.
+    fn slow_operations(&self) -> u64 {
+        self.io_budget().map_or(0, |budget| budget.slow_operations())
     }
     /// Returns the size of the file system that holds `dir`, or `None` if it is unknown.
     fn volume(&self, _dir: &Path) -> Option<Volume> {

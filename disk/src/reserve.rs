@@ -52,7 +52,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use super::{Disk, File, IoBudget, Lock, Mount, OpenMode, Profile, Volume, WriteQueue};
-use crate::{Result, canary};
+use crate::{Result, blocking, canary};
 
 /// The spare space while it is not measured. It admits every write.
 const UNLIMITED: u64 = u64::MAX;
@@ -126,6 +126,12 @@ pub struct Reserve {
     is_full: AtomicBool,
     /// When the last measurement expires, in microseconds on the disk's clock.
     expires_us: AtomicU64,
+    /// The same for the last measurement that could look at the ballast.
+    ballast_expires_us: AtomicU64,
+    /// Whether a thread that must not wait for the disk has found that the ballast needs resizing.
+    is_resize_due: AtomicBool,
+    /// The end of the [loan](Reserve::admit_move), on the same clock.
+    lent_until_us: AtomicU64,
     /// The bytes that may still be admitted without measuring again.
     allowance: AtomicI64,
 }
@@ -136,8 +142,9 @@ struct ReserveState {
     stores: Vec<Weak<UsageSource>>,
     /// The last time at which the ballast was not too large.
     needed_at: Duration,
-    /// The end of the [loan](Reserve::admit_move).
-    lent_until: Duration,
+    /// The length of the ballast, and whether it could not grow, as last seen.
+    held: u64,
+    is_refused: bool,
 }
 
 impl Usage {
@@ -245,16 +252,19 @@ impl Reserve {
         self.measure();
         let left = self.room_to_move().unwrap_or(UNLIMITED).checked_sub(need);
 
-        let mut state = self.lock();
         let now = self.disk.now();
         if left.is_some() {
             self.borrowed.store(0, Ordering::Relaxed);
         }
         // A move that waits for room extends a running loan, but does not start one.
-        if left.is_some() || now < state.lent_until {
-            state.lent_until = now + LOAN_TIME;
+        if left.is_some() || self.is_loan_running(now) {
+            self.lent_until_us.store(micros(now + LOAN_TIME), Ordering::Relaxed);
         }
         left
+    }
+
+    fn is_loan_running(&self, now: Duration) -> bool {
+        micros(now) < self.lent_until_us.load(Ordering::Relaxed)
     }
 
     /// Returns whether other writes may use part of the required space because of a
@@ -265,7 +275,7 @@ impl Reserve {
 
     /// Returns the bytes that [moves](Self::admit_move) may write, or `None` if no limit is known.
     pub fn room_to_move(&self) -> Option<u64> {
-        if self.is_full() {
+        if self.is_full_without_waiting() {
             return Some(0);
         }
         let margin = self.required() / MOVE_MARGIN_DIVISOR;
@@ -274,10 +284,19 @@ impl Reserve {
 
     /// Returns whether the stores must not grow.
     pub fn is_full(&self) -> bool {
-        if self.now_us() >= self.expires_us.load(Ordering::Relaxed) {
+        let expires_us =
+            if blocking::is_allowed() { &self.ballast_expires_us } else { &self.expires_us };
+        if self.now_us() >= expires_us.load(Ordering::Relaxed) {
             self.measure();
         }
         self.is_full.load(Ordering::Relaxed)
+    }
+
+    /// Like [`is_full`](Self::is_full), but never waits for the ballast. It is for reports and errors,
+    /// which must still come while the disk hangs.
+    pub fn is_full_without_waiting(&self) -> bool {
+        let _keeps_time = blocking::forbid();
+        self.is_full()
     }
 
     /// Returns whether the disk is full, or the surplus is smaller than the required space. Callers
@@ -313,10 +332,15 @@ impl Reserve {
     }
 
     /// Measures the free space and the stores, and brings the ballast to the size that they need.
+    ///
+    /// A thread that [keeps time](blocking) only measures, and does not wait for another thread that
+    /// is resizing the ballast. It must call [`take_resize_due`](Self::take_resize_due) regularly.
     pub fn measure(&self) {
-        let mut state = self.lock();
+        let may_wait = blocking::is_allowed();
+        let state = if may_wait { Some(self.lock()) } else { self.state.try_lock().ok() };
+        let Some(mut state) = state else { return };
         let now = self.disk.now();
-        self.expires_us.store(micros(now + MEASURE_INTERVAL), Ordering::Relaxed);
+        self.postpone_measuring(now);
 
         // Without an open store, the directory may belong to another process, so the ballast must
         // not be touched.
@@ -334,20 +358,32 @@ impl Reserve {
         let target = usage.ballast_target(working);
         let loan = (required - unflushed).saturating_sub(target) / 4 * 3;
         let is_used_up = self.borrowed.load(Ordering::Relaxed) > required / BORROWED_DIVISOR;
-        let lent = if now < state.lent_until && !is_used_up { loan } else { 0 };
+        let lent = if self.is_loan_running(now) && !is_used_up { loan } else { 0 };
 
         assert!(lent + unflushed <= required, "the space for flushes is never lent");
 
-        let ballast = self.open_ballast();
-        let held = ballast.as_ref().ok().and_then(|file| file.len().ok()).unwrap_or(0);
+        let ballast = may_wait.then(|| self.open_ballast());
+        if let Some(ballast) = &ballast {
+            state.held = ballast.as_ref().ok().and_then(|file| file.len().ok()).unwrap_or(0);
+        }
+        let held = state.held;
         let spare = volume.available.saturating_add(held);
         let new_len = state.new_len(now, held, target, spare);
-        let resized = ballast.and_then(|file| {
-            new_len.map_or(Ok(()), |len| self.resize_ballast(&*file, held, len, volume))
-        });
-        // A disk quota may not show in the free space of the volume, but it does make the ballast
-        // fail to grow. Other errors also reach the stores, which report them better.
-        let is_refused = resized.is_err_and(|error| error.is_full());
+
+        let is_resize_due = !may_wait && (new_len.is_some() || state.is_refused);
+        self.is_resize_due.store(is_resize_due, Ordering::Relaxed);
+        if let Some(ballast) = ballast {
+            let resized = ballast.and_then(|file| {
+                let Some(len) = new_len else { return Ok(()) };
+                let resized = self.resize_ballast(&*file, held, len, volume);
+                state.held = file.len().unwrap_or(held);
+                resized
+            });
+            // A disk quota may not show in the free space of the volume, but it does make the
+            // ballast fail to grow. Other errors also reach the stores, which report them better.
+            state.is_refused = resized.is_err_and(|error| error.is_full());
+        }
+        let is_refused = state.is_refused;
 
         // Hysteresis: a full disk needs an extra `required / 8` bytes to stop being full. Otherwise
         // the stores would refuse and admit writes in quick succession.
@@ -364,6 +400,21 @@ impl Reserve {
         self.log_share.store(log_share, Ordering::Relaxed);
         self.allowance.store(i64::try_from(allowance).unwrap_or(i64::MAX), Ordering::Relaxed);
         self.is_full.store(is_refused || spare < required - lent + margin, Ordering::Relaxed);
+    }
+
+    /// Returns true once if another thread must call [`measure`](Self::measure), because a thread
+    /// that keeps time could not resize the ballast.
+    pub fn take_resize_due(&self) -> bool {
+        self.is_resize_due.load(Ordering::Relaxed)
+            && self.is_resize_due.swap(false, Ordering::Relaxed)
+    }
+
+    fn postpone_measuring(&self, now: Duration) {
+        let expires_us = micros(now + MEASURE_INTERVAL);
+        self.expires_us.store(expires_us, Ordering::Relaxed);
+        if blocking::is_allowed() {
+            self.ballast_expires_us.store(expires_us, Ordering::Relaxed);
+        }
     }
 
     /// Stops counting the store with this `source`. If it is the last one, the ballast shrinks at
@@ -400,7 +451,7 @@ impl Reserve {
 
     /// Shrinks the ballast by at least `len` bytes, or empties it. Returns whether it shrank.
     fn release(&self, len: u64) -> Result<bool> {
-        let _state = self.lock();
+        let mut state = self.lock();
         let file = self.disk.open(&self.dir.join(BALLAST_FILE), OpenMode::Write)?;
         let held = file.len()?;
         let available = self.disk.volume(&self.dir).map_or(0, |volume| volume.available);
@@ -411,12 +462,13 @@ impl Reserve {
 
         let step = len.max(held / RELEASE_DIVISOR).max(RELEASE_MIN);
         file.allocate(held.saturating_sub(step))?;
+        state.held = held.saturating_sub(step);
         // A journaling file system reuses freed blocks only after it has committed its journal.
         file.sync()?;
 
         // Postpone the next measurement, which could grow the ballast again before the write has
         // been retried.
-        self.expires_us.store(micros(self.disk.now() + MEASURE_INTERVAL), Ordering::Relaxed);
+        self.postpone_measuring(self.disk.now());
         self.is_full.store(true, Ordering::Relaxed);
         Ok(true)
     }
@@ -457,6 +509,7 @@ impl Reserve {
     }
 
     fn lock(&self) -> MutexGuard<'_, ReserveState> {
+        blocking::assert_allowed("lock the disk reserve");
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -493,6 +546,9 @@ impl ReservedDisk {
             log_share: AtomicU64::new(UNLIMITED),
             is_full: AtomicBool::new(false),
             expires_us: AtomicU64::new(0),
+            ballast_expires_us: AtomicU64::new(0),
+            is_resize_due: AtomicBool::new(false),
+            lent_until_us: AtomicU64::new(0),
             allowance: AtomicI64::new(0),
         };
         ReservedDisk { inner, reserve: Arc::new(reserve) }
@@ -555,6 +611,10 @@ impl Disk for ReservedDisk {
 
     fn io_budget(&self) -> Option<&Arc<IoBudget>> {
         self.inner.io_budget()
+    }
+
+    fn slow_operations(&self) -> u64 {
+        self.inner.slow_operations()
     }
 
     fn volume(&self, dir: &Path) -> Option<Volume> {

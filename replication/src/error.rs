@@ -37,6 +37,14 @@ pub enum Error {
         /// A description of the corruption.
         reason: String,
     },
+    /// A file is older than the other files of its node, and cannot be repaired safely.
+    #[error("{} is outdated: {reason}", path.display())]
+    Outdated {
+        /// The outdated file or directory.
+        path: PathBuf,
+        /// The evidence, and what to do.
+        reason: String,
+    },
     /// The directory belongs to another replica or group, has lost its identity, or has an
     /// unsupported format.
     #[error("not this replica's directory: {reason}")]

@@ -6,15 +6,16 @@
 //! request forwarding and reply matching on top of it.
 //!
 //! ```text
-//!   Propose  Read  Received  Tick  LogMoved  Applied
-//!      |      |       |       |       |         |
-//!      +------+-------+---+---+-------+---------+
+//!   Propose  Read  Received  Tick  LogMoved  Applied  DiskDone
+//!      |      |       |       |       |         |        |
+//!      +------+-------+---+---+-------+---------+--------+
 //!                         v
-//!                      RaftReplica ---> hard state (term and vote), log (entries)
+//!                      RaftReplica ---> log (entries)
 //!                         |
-//!         +---------------+----------------+
-//!         v               v                v
-//!      messages        outcomes        apply task ---> state machine, on any thread
+//!      +----------+-------+------+
+//!      v          v       v      v
+//!   messages  outcomes    |   apply task ---> state machine, on any thread
+//!                      disk tasks ----------> hard state (term and vote) and other files
 //! ```
 //!
 //! The protocol is Raft with pre-vote, check-quorum, learners, joint consensus, read index and
@@ -48,7 +49,8 @@
 //! - step [`Event::LogMoved`] whenever the hook given to [`RaftReplica::set_log_hook`] is called;
 //! - send [`Output::messages`] after each step;
 //! - run [`Output::apply`], preferably on another thread, and step [`Event::Applied`] with the
-//!   result.
+//!   result;
+//! - do the same with [`Output::disk_tasks`] and [`Event::DiskDone`], in their order.
 //!
 //! `examples/tally.rs` is a complete driver. A replica that has lost its disk must come back under
 //! a new id. The [`group`] module arranges that through the cluster map.
@@ -61,13 +63,16 @@
 //! recognizes retries. Most programs should use it.
 
 pub mod cluster;
+mod disk_task;
 mod error;
 #[cfg(test)]
 mod golden;
 pub mod group;
 mod ids;
 mod raft;
+mod watermark;
 
+pub use disk_task::{DiskDone, DiskTask, HUNG_AFTER_US};
 pub use error::{Error, Result};
 pub use group::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use ids::{ReplicaId, Term};
@@ -85,10 +90,11 @@ pub use raft::message::{
 };
 pub use raft::options::{LeaseOptions, Options};
 pub use raft::recovery::history::{
-    CommitPoint, Comparison, Conflict, stored_commit_point, sync_commit_point,
+    COMMIT_POINT_FILE, CommitPoint, Comparison, Conflict, has_lost_commit_point,
+    stored_commit_point, sync_commit_point,
 };
 pub use raft::replica::RaftReplica;
-pub use raft::replica::open::{SetAside, identity, set_aside};
+pub use raft::replica::open::{Repairs, SetAside, identity, set_aside};
 pub use raft::replica::restored::{found_group, replication_state_len, restored_directory};
 pub use raft::snapshot::staging::{Staging, Wrote};
 

@@ -21,8 +21,8 @@ use common::groups::Groups;
 use common::script::replicas::Replicas;
 use common::script::run_one;
 use common::{
-    Cluster, corrupt_log, full_disks, joining, member_rules, options, reads, set, takeover,
-    upgrades, workload,
+    Cluster, corrupt_log, full_disks, joining, member_rules, options, reads, set, slow_disks,
+    takeover, upgrades, workload,
 };
 use strandline_disk::canary;
 use strandline_disk::simulated::Survival;
@@ -390,7 +390,7 @@ const CANARIES: &[(&str, u64, Checker)] = &[
     ("raft/leader-counts-unsynced", 1_000, unsynced_leader),
     ("raft/follower-acknowledges-unsynced", 500, unsynced_follower),
     ("raft/vote-not-persisted", 2_000, double_vote),
-    ("raft/vote-answered-before-sync", 10_000, double_vote),
+    ("raft/vote-answered-before-sync", 1, slow_disks::vote_slowly),
     ("raft/term-not-persisted", 100, random),
     ("raft/conflict-not-truncated", 10_000, divergence),
     ("raft/previous-term-not-checked", 50, divergence),
@@ -442,6 +442,16 @@ const CANARIES: &[(&str, u64, Checker)] = &[
     ("raft/full-follower-takes-all", 1, full_disks::outrun_the_report_of_a_follower),
     ("raft/writers-outrun-snapshot", 1, common::transfers::outrun_a_transfer),
     ("group/slow-voters-ignored", 1, |_| common::throttling::follow_a_slow_voter()),
+    ("group/limping-voter-sets-pace", 1, |_| common::throttling::outrun_a_limping_voter()),
+    ("raft/limping-peer-holds-writers", 1, common::transfers::outrun_a_limping_peer),
+    ("raft/forgotten-vote-unnoticed", 1, common::outdated_files::forget_a_vote),
+    ("raft/leads-in-unsaved-term", 1, slow_disks::elect_a_sole_voter),
+    ("raft/pre-vote-counted-as-vote", 1, slow_disks::mix_a_late_vote_with_a_pre_vote),
+    ("raft/stalled-leader-silent", 1, slow_disks::stall_the_leader),
+    ("raft/hung-leader-stays", 1, slow_disks::stall_the_leader),
+    ("group/equally-slow-node-takes-over", 1, |_| slow_disks::slow_down_all_disks()),
+    ("group/held-write-unknown", 1, |_| slow_disks::hold_a_write_on_hung_disks()),
+    ("group/slow-disk-not-announced", 1, |_| slow_disks::wait_for_the_vote_of_a_slow_node()),
     ("raft/stalled-entries-kept", 1, full_disks::a_stalled_follower_learns_of_a_new_leader),
     ("raft/stalled-follower-silent", 1, full_disks::a_stalled_follower_keeps_its_leader_in_office),
     (
@@ -491,7 +501,7 @@ fn every_canary_is_caught_within_its_budget() {
     let _ = std::panic::take_hook();
 
     // Without a canary all of them pass. The other test program shows that for the scripts.
-    let checkers: [Checker; 19] = [
+    let checkers: [Checker; 21] = [
         random,
         joint,
         snapshot,
@@ -505,6 +515,8 @@ fn every_canary_is_caught_within_its_budget() {
         deposed_reader,
         corrupt_uncommitted_entries,
         common::transfers::outrun_a_transfer,
+        common::transfers::outrun_a_limping_peer,
+        common::outdated_files::forget_a_vote,
         joining::two_nodes_with_data_found_no_cluster,
         joining::init_spares_a_node_with_data,
         joining::init_waits_for_a_node_whose_handshake_fails,

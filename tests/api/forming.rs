@@ -216,6 +216,40 @@ fn a_node_keeps_the_writes_that_a_rolled_back_majority_has_lost() {
     assert_eq!(keys(db.iter()), "common new old");
 }
 
+/// Regression: the node said that it was removed, and that its directory should be deleted.
+#[test]
+#[ignore = "slow"]
+fn a_removed_node_reports_the_writes_that_a_rolled_back_majority_has_lost() {
+    let cluster = Cluster::new(3);
+    let close = |stores: Vec<Db>| {
+        for db in stores {
+            db.close().unwrap();
+        }
+    };
+    let write = |ids: &[u64], key: &str| {
+        let stores: Vec<_> = ids.iter().map(|id| cluster.open(*id)).collect();
+        for db in &stores {
+            db.put(key, "").unwrap();
+        }
+        stores
+    };
+
+    close(write(&[1, 2, 3], "common"));
+    copy_dir(&cluster.dir(2), &cluster.dir(0));
+    close(write(&[1, 2], "old"));
+    std::fs::remove_dir_all(cluster.dir(2)).unwrap();
+    std::fs::rename(cluster.dir(0), cluster.dir(2)).unwrap();
+
+    let others = write(&[3, 2], "other");
+    others[0].group().unwrap().force_remove_node(1).unwrap();
+    let is_gone = |db: &Db| db.group().unwrap().status().unwrap().addresses.len() == 2;
+    wait_for(|| others.iter().all(is_gone).then_some(()));
+
+    let first = cluster.open(1);
+    wait_for(|| matches!(first.get("old"), Err(Error::Diverged(_))).then_some(()));
+    assert_eq!(wait_for(|| others[0].group().unwrap().status().unwrap().diverged.pop()).0, 1);
+}
+
 /// Regression: the library had no way to recover, so the survivor's data could not be read.
 #[test]
 #[ignore = "slow"]

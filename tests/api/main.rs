@@ -18,6 +18,7 @@ mod ingestion;
 mod local;
 mod maintenance;
 mod model;
+mod outdated_files;
 mod prefix_filter;
 #[path = "../../replication/node/tests/integration/relay.rs"]
 mod relay;

@@ -23,6 +23,8 @@ use super::path_check::PathCheck;
 use super::root::Identity;
 use super::transfer::write_fully;
 use super::{FILE_MODE, orphaned_writes};
+use crate::blocking;
+use crate::budget::{IoBudget, Operation};
 use crate::real::probe::measure::SECTOR;
 use crate::{
     ALIGNMENT_MAX, Buffer, DurableWrite, Error, File, OpenMode, Result, SyncMethod, io_error,
@@ -80,6 +82,8 @@ pub(crate) struct RealFile {
     access: Access,
     /// Present if the file must keep its path while it receives durable writes.
     path_check: Option<PathCheck>,
+    /// Counts the slow operations. The files of a probe have none.
+    device: Option<Arc<IoBudget>>,
 }
 
 impl Drop for RealFile {
@@ -92,6 +96,16 @@ impl Drop for RealFile {
 }
 
 impl RealFile {
+    pub(super) fn on_device(mut self, device: &Arc<IoBudget>) -> Self {
+        self.device = Some(Arc::clone(device));
+        self
+    }
+
+    #[track_caller]
+    fn begin(&self, operation: &str) -> Option<Operation<'_>> {
+        self.device.as_ref().map(|device| device.begin(operation))
+    }
+
     /// Opens or creates a file. A new file is accessible only to its owner.
     pub(crate) fn open(path: &Path, mode: OpenMode, access: Access) -> Result<Self> {
         let log = matches!(mode, OpenMode::Log | OpenMode::CreateLog);
@@ -125,7 +139,7 @@ impl RealFile {
         let is_marked = AtomicBool::new(false);
 
         LOG_FILES.fetch_add(usize::from(log), Ordering::Relaxed);
-        Ok(Self { file, is_marked, path, log, direct, access, path_check })
+        Ok(Self { file, is_marked, path, log, direct, access, path_check, device: None })
     }
 
     /// Returns the file of a durable write, after checking the write's alignment.
@@ -279,6 +293,7 @@ impl AsFd for RealFile {
 
 impl File for RealFile {
     fn read_at(&self, into: &mut [u8], offset: u64) -> Result<usize> {
+        blocking::assert_allowed("read");
         let read = if self.direct {
             self.read_direct(into, offset)
         } else {
@@ -298,6 +313,7 @@ impl File for RealFile {
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()> {
+        let _operation = self.begin("write");
         if !self.direct {
             return self.write_aligned(bytes, offset);
         }
@@ -317,6 +333,7 @@ impl File for RealFile {
     }
 
     fn write_back(&self, range: Range<u64>) -> Result<()> {
+        let _operation = self.begin("write back");
         match platform::write_back(&self.file, range.clone()) {
             Err(rustix::io::Errno::NOSYS) => self.sync(),
             done => done.map_err(|error| {
@@ -326,6 +343,7 @@ impl File for RealFile {
     }
 
     fn sync(&self) -> Result<()> {
+        let _operation = self.begin("sync");
         // `fdatasync` covers the data and the metadata needed to read it, such as the length.
         let (operation, result) = match self.access.sync_method {
             SyncMethod::PortableFsync => ("fsync", platform::fsync(&self.file)),
@@ -340,6 +358,7 @@ impl File for RealFile {
     }
 
     fn allocate(&self, len: u64) -> Result<()> {
+        let _operation = self.begin("allocate");
         let set_len =
             || self.file.set_len(len).map_err(|error| io_error("truncate", &self.path, len, error));
         // `fallocate` cannot shorten a file, and rejects a length of zero.

@@ -43,6 +43,7 @@ use self::immutable::ImmutableFile;
 use self::immutable::descriptors::{descriptor_share, with_descriptor};
 use self::probe::measure::SECTOR;
 use self::root::{Identity, Root};
+use crate::blocking;
 use crate::{
     Disk, File, IoBudget, Lock, Mount, OpenMode, Profile, Result, SyncMethod, Volume, WriteQueue,
     io_error,
@@ -138,42 +139,50 @@ impl Lock for BoundLock {}
 
 impl Disk for RealDisk {
     fn create_dir_all(&self, dir: &Path) -> Result<()> {
+        let _operation = self.io_budget.begin("create directory");
         directory::create_all(&self.root.resolve(dir)?)
     }
 
     fn list(&self, dir: &Path) -> Result<Vec<String>> {
+        blocking::assert_allowed("list");
         with_descriptor(|| directory::list(&self.root.resolve(dir)?))
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
+        let _operation = self.io_budget.begin("open");
         if mode == OpenMode::Immutable {
             let reopenings = Arc::clone(&self.reopenings);
             return Ok(Arc::new(ImmutableFile::open(&self.root, path, reopenings)?));
         }
         let open = || RealFile::open(&self.root.resolve(path)?, mode, self.access);
-        Ok(Arc::new(with_descriptor(open)?))
+        Ok(Arc::new(with_descriptor(open)?.on_device(&self.io_budget)))
     }
 
     fn exists(&self, path: &Path) -> Result<bool> {
+        blocking::assert_allowed("stat");
         directory::exists(&self.root.resolve(path)?)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        let _operation = self.io_budget.begin("rename");
         fs::rename(self.root.resolve(from)?, self.root.resolve(to)?)
             .map_err(|error| io_error("rename", from, 0, error))
     }
 
     fn remove(&self, path: &Path) -> Result<()> {
+        let _operation = self.io_budget.begin("remove");
         fs::remove_file(self.root.resolve(path)?)
             .map_err(|error| io_error("remove", path, 0, error))
     }
 
     fn link(&self, from: &Path, to: &Path) -> Result<()> {
+        let _operation = self.io_budget.begin("link");
         fs::hard_link(self.root.resolve(from)?, self.root.resolve(to)?)
             .map_err(|error| io_error("link", to, 0, error))
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
+        let _operation = self.io_budget.begin("sync directory");
         directory::sync(&self.root.resolve(dir)?)
     }
 

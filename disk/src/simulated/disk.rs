@@ -184,6 +184,10 @@ impl Disk for SimulatedDisk {
         Ok(Box::new(SimulatedQueue::new(&self.state)))
     }
 
+    fn slow_operations(&self) -> u64 {
+        lock_state(&self.state).slow_operations
+    }
+
     fn now(&self) -> Duration {
         let state = lock_state(&self.state);
         EVENT_TIME * state.events + state.idle_time

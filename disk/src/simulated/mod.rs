@@ -370,6 +370,12 @@ impl SimulatedDisk {
         lock_state(&self.state).complete_random(None)
     }
 
+    /// Counts an operation for which the simulation has let this time pass. See
+    /// [`Disk::slow_operations`](crate::Disk::slow_operations).
+    pub fn note_operation(&self, took: std::time::Duration) {
+        lock_state(&self.state).slow_operations += u64::from(took >= crate::budget::SLOW_OPERATION);
+    }
+
     /// Completes the write with this ID. Returns false if there is no such write.
     pub fn complete_id(&self, id: u64) -> bool {
         lock_state(&self.state).complete_id(id).is_some()

@@ -23,7 +23,7 @@ use super::names::{FileId, Names};
 use super::pages::Pages;
 use super::queue::{PendingWrite, Queue};
 use crate::random::{Random, mix};
-use crate::{ALIGNMENT_MAX, io_error};
+use crate::{ALIGNMENT_MAX, blocking, io_error};
 use crate::{Error, Result};
 
 /// The maximum length of a simulated file. Each file is held in memory twice, so a larger offset is
@@ -147,6 +147,7 @@ pub(super) struct DiskState {
     pub(super) write_speed: Option<u64>,
     /// The time by which the simulated clock has been advanced explicitly, or by slow writes.
     pub(super) idle_time: std::time::Duration,
+    pub(super) slow_operations: u64,
 }
 
 impl DiskState {
@@ -184,12 +185,14 @@ impl DiskState {
             events: 0,
             write_speed: None,
             idle_time: std::time::Duration::ZERO,
+            slow_operations: 0,
         }
     }
 
     /// Numbers an operation and returns the fault to inject into it, if any.
     pub(super) fn begin(&mut self, call: Call<'_>, bytes: &[u8]) -> Result<Option<Fault>> {
         let Call { generation, operation, path, offset } = call;
+        blocking::assert_allowed(operation.name());
         self.check_alive(generation).map_err(|error| call.error(error))?;
 
         // Some of the writes that a killed process has left in flight may land now.

@@ -439,7 +439,13 @@ impl Applier {
             (None, Some(reader)) => {
                 // Early entries may already be flushed and trimmed from the WAL.
                 reader.skip_to(Lsn(tree.applied().0 + 1));
-                reader.next_records()?
+                // A replica applies a few entries on a thread that keeps time. If they have just
+                // left the WAL's memory, its next task applies them on another thread.
+                if strandline_disk::blocking::is_allowed() {
+                    reader.next_records()?
+                } else {
+                    reader.next_records_in_memory()?
+                }
             }
             (None, None) => None,
         };

@@ -183,7 +183,10 @@ impl Engine {
         } else {
             let is_reader = options.engine.is_reader;
             // Only a standalone store has entries that name tables.
-            let needed = |flushed, unnamed: &[_]| match options.commit {
+            let needed = |flushed: Index, unnamed: &[_]| match options.commit {
+                // The manifest is outdated, and the store will be refused. The tables that it does
+                // not name may hold the only copy of the entries before the WAL.
+                _ if flushed.0 + 1 < wal.first().0 => Ok(unnamed.to_vec()),
                 Commit::WhenDurable => {
                     needed_tables(&wal, &*disk, &state, flushed, unnamed, is_reader)
                 }

@@ -140,6 +140,11 @@ impl Engine {
     /// data](Engine::may_grow).
     pub fn check_space(&self, payloads: &[impl AsRef<[u8]>]) -> Result<()> {
         let Some(reserve) = self.reserve() else { return Ok(()) };
+
+        // The threads of a replica have timeouts to keep, so they leave the ballast to a disk task.
+        let is_replica = self.inner.commit != Commit::WhenDurable;
+        let _keeps_time = is_replica.then(strandline_disk::blocking::forbid);
+
         let lengths = payloads.iter().map(|payload| payload.as_ref().len().max(ENTRY_GROWTH_MIN));
         let len = lengths.sum::<usize>();
         // A `JOIN` entry is short, but executes a large command that was logged in fragments.

@@ -55,7 +55,12 @@ impl Tree {
         options: Options,
         log_first: Lsn,
     ) -> Result<Tree> {
-        let corruption = match Tree::open(Arc::clone(&disk), dir, options.clone()) {
+        // A manifest that ends before the log begins is outdated, and the tables that it does not
+        // name may hold the only copy of the entries in between.
+        let needed = |flushed: Index, unnamed: &[_]| {
+            Ok(if flushed.0 + 1 < log_first.0 { unnamed.to_vec() } else { Vec::new() })
+        };
+        let corruption = match Tree::open_keeping(Arc::clone(&disk), dir, options.clone(), needed) {
             Ok(tree) if tree.flushed().0 + 1 >= log_first.0 => return Ok(tree),
             Ok(tree) => {
                 let expected = format!("a state up to entry {} or later", log_first.0 - 1);

@@ -199,8 +199,6 @@ impl Tree {
         let mut removable = names.clone();
         removable.retain(|name| table_of_name(name).is_none_or(|id| !kept.contains(&id)));
 
-        let uncertain = remove_orphans(&*disk, dir, &removable, &manifest);
-
         // The options are kept, and must not keep the predecessor's tables open.
         let predecessor = options.predecessor.take();
         let cache = predecessor.as_ref().map_or_else(|| options.block_cache(), |old| old.cache());
@@ -214,6 +212,10 @@ impl Tree {
             known.map_or_else(|| open_table(&disk, dir, meta, &cache, reads_metadata), Ok)
         };
         let version = Arc::new(Version::open(contents, open)?);
+
+        // Orphans are removed last. If a table is missing, the manifest may be an older copy, and
+        // the tables that it does not name may then hold the only copy of the data.
+        let uncertain = remove_orphans(&*disk, dir, &removable, &manifest);
         let tree = Self::of(disk, dir, options, (manifest, &names), cache, version);
         tree.uncertain.lock().expect(LIST_LOCK).extend(uncertain);
         Ok(tree)
@@ -749,6 +751,7 @@ impl Tree {
 
     /// Locks the manifest.
     pub(crate) fn manifest(&self) -> MutexGuard<'_, Manifest> {
+        strandline_disk::blocking::assert_allowed("lock the manifest");
         self.manifest.lock().expect("the manifest lock is not poisoned")
     }
 

@@ -96,6 +96,8 @@ pub fn total() -> Option<u64> {
 
 /// Returns the memory that this process can still allocate, in bytes, if known.
 pub fn left() -> Option<u64> {
+    // These files are not on a disk, although a simulation looks for them on its own.
+    let _reads_memory = strandline_disk::blocking::allow();
     let system = meminfo("MemAvailable:")?;
     let group = Cgroup::find(Path::new("/")).and_then(|group| group.left());
     Some(group.map_or(system, |group| group.min(system)))
@@ -116,6 +118,11 @@ mod tests {
             write(root.path().join("sys/fs/cgroup").join(name), text);
         }
         Cgroup::find(root.path()).map(|group| group.limit)
+    }
+
+    #[test]
+    fn the_system_reports_its_free_memory() {
+        assert!(left().is_some_and(|free| free > 1 << 20));
     }
 
     #[test]

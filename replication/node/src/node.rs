@@ -30,7 +30,7 @@ mod upkeep;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
 use strandline_disk::Disk;
@@ -43,7 +43,7 @@ use strandline_replication::cluster::{
 use strandline_replication::group::{
     Application, ClusterId, Failure, GroupConfig, GroupId, GroupMember, NodeId, NodeList, Refusal,
 };
-use strandline_replication::{Options, ReplicaId, SetAside};
+use strandline_replication::{Options, Repairs, ReplicaId, SetAside};
 use tokio::sync::{oneshot, watch};
 
 use crate::group::network::Network;
@@ -93,6 +93,8 @@ struct Inner {
     nodes: NodeList,
     /// Set by [`Node::hand_over`].
     is_stopping: AtomicBool,
+    /// The last version of the map for which the directory was [redundant](Node::is_redundant), or 0.
+    redundant_in: AtomicU64,
     groups: watch::Sender<Groups>,
     /// Locked while a group is being opened and while the node is being closed.
     storage: Mutex<Storage>,
@@ -139,6 +141,7 @@ impl Node {
             local_address,
             nodes,
             is_stopping: AtomicBool::new(false),
+            redundant_in: AtomicU64::new(0),
             groups: watch::Sender::default(),
             storage: Mutex::default(),
             host: Mutex::default(),
@@ -151,8 +154,6 @@ impl Node {
         node.serve(service::PROPOSE, move |_, request| proposals::serve(weak.clone(), request));
         let weak = node.downgrade();
         node.serve(service::RECOVERY, move |_, _| recover::serve(weak.clone()));
-        let weak = node.downgrade();
-        node.serve(service::HISTORY, move |_, request| histories::serve(weak.clone(), request));
 
         let calls = node.inner.network.calls.clone();
         // Wait for this check, so that a copy of a running node's directory serves no request.
@@ -191,6 +192,14 @@ impl Node {
     /// description of its [`Conflict`](strandline_replication::Conflict). This node may be one.
     pub fn diverged(&self) -> BTreeMap<NodeId, String> {
         self.inner.network.calls.diverged()
+    }
+
+    /// Whether this node is leaving its cluster or has left it, and the groups have confirmed that
+    /// they have all committed writes of its replicas. Only then may its directory be deleted. This
+    /// needs [`host_groups`](Node::host_groups).
+    pub fn is_redundant(&self) -> bool {
+        let version = self.inner.redundant_in.load(Ordering::Relaxed);
+        self.map().is_some_and(|map| map.version == version)
     }
 
     /// The newest cluster map that this node knows, or `None` if the node is [fenced](Self::fenced).
@@ -674,12 +683,23 @@ impl Node {
         let config = GroupConfig {
             nodes: self.inner.nodes.after(&map),
             tick_us: u64::from(TICK.subsec_micros()),
+            disk_stall_us_max: u64::try_from(options.disk_stall_max.as_micros())
+                .unwrap_or(u64::MAX),
+            memory_free_min: options.memory_free_min,
         };
         let mut replica_options = self.identify(replica_options);
         replica_options.db.background &= disk::has_store_threads();
         let replica = GroupMember::open(disk, dir, replica_options, config, machine)
             .map_err(|error| Error::of_opening(dir, error))?;
-        if let Some(SetAside { path, reason }) = replica.replica().set_aside() {
+        let Repairs { set_aside, outdated } = replica.replica().repairs();
+        for path in outdated {
+            tracing::error!(
+                group = id.0,
+                path = %path.display(),
+                "this is older than the replica's other files, and is being repaired; check the disk"
+            );
+        }
+        if let Some(SetAside { path, reason }) = set_aside {
             tracing::error!(
                 group = id.0,
                 kept_in = %path.display(),
@@ -716,6 +736,9 @@ impl Node {
                 map.groups.get(&options.db.group).into_iter().flat_map(|plan| &plan.replicas);
             placements.any(|placement| placement.node() != nodes.own && !placement.is_witness)
         };
+        let is_needed_for_majority = |map: Arc<ClusterMap>| {
+            map.groups.get(&options.db.group).is_some_and(|plan| plan.replicas.len() <= 2)
+        };
         let is_only_replica = |map: Arc<ClusterMap>| {
             map.groups.get(&options.db.group).is_some_and(|plan| {
                 plan.leaving.is_empty()
@@ -729,6 +752,7 @@ impl Node {
             is_witness: nodes.own().is_witness,
             starts_dormant: true,
             replaces_unusable: self.map().is_some_and(has_other_copy),
+            is_needed_for_majority: self.map().is_some_and(is_needed_for_majority),
             is_only_replica: self.map().is_some_and(is_only_replica),
             seed: Randomness::new().draw(),
             ..options

@@ -155,8 +155,8 @@ pub struct GroupOptions {
     pub lag_bytes_max: Option<u64>,
     /// Limits the rate at which snapshots are sent. The default is 400 MiB/s.
     pub snapshot_bytes_per_second: u64,
-    /// A leader transfers leadership if one disk write takes longer than this while a follower's
-    /// disk makes progress. Zero turns the check off. The default is 1 s.
+    /// A leader transfers leadership if a write waits longer than this for its disk, and a
+    /// follower's disk is clearly faster. Zero turns the check off. The default is 1 s.
     pub disk_stall_max: Duration,
     /// A leader transfers leadership if the system has less free memory than this many bytes. The
     /// default is 0, off.
@@ -173,7 +173,9 @@ impl Default for GroupOptions {
             retention_bytes_max: 1 << 30,
             lag_bytes_max: None,
             snapshot_bytes_per_second: 400 << 20,
-            disk_stall_max: Duration::from_secs(1),
+            disk_stall_max: Duration::from_micros(
+                strandline_replication::group::GroupConfig::DISK_STALL_US_MAX,
+            ),
             memory_free_min: 0,
         }
     }

@@ -21,25 +21,24 @@
 //! those requests, whose changes become one log entry (see `execution`). A *token* identifies a
 //! request to the replica in its outcome.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_disk::{Disk, canary};
+use strandline_disk::{Disk, blocking, canary};
 use strandline_engine::{Entry, EntryHeader};
 
-use super::broadcasts::Broadcasts;
-use super::forwarding::Forwarding;
-use super::fragments::{APPLY_US_MAX, Fragmenter, Source, Step};
-use super::handover::{Duties, Handover, LinkCheck};
+use super::execution::broadcasts::Broadcasts;
+use super::leadership::{self, Duties, Handover, Leadership, LinkCheck, Reason, Takeover};
 use super::mode::{ModeLayer, ModeStatus, Timing};
 use super::notices::Notices;
 use super::proposals::Forwarded;
-use super::reconciler::{self, Reconciler};
-use super::slow_syncs::LogProgress;
-use super::takeover::Takeover;
+use super::proposals::forwarding::Forwarding;
+use super::proposals::fragments::{Fragmenter, Source, Step};
+use super::reconciler::{Reconciler, Review};
 use super::throttle::GroupThrottle;
 use super::time::{ClockReport, GroupClock};
+use super::waiting::{self, Delay, REPORT_US, SendQueue, Waiting};
 use super::{
     Accepted, AdminCommand, Application, Copies, Execution, Failure, GroupMachine, LogId,
     ModeMessage, NodeId, NodeList, Now, PeerMessage, Proposal, Refusal, Round, Shared, Waiter,
@@ -48,8 +47,8 @@ use super::{
 use crate::cluster::planner::LeaderAdvice;
 use crate::cluster::{ClusterMap, MapChange, RoundTrips, election_timeout_for};
 use crate::{
-    Applied, ApplyTask, Body, CommitGate, Error, Event, Index, Options, Outcome, Output,
-    RaftReplica, ReplicaId, Result, Role,
+    Applied, ApplyTask, Body, CommitGate, DiskTask, Error, Event, Index, Options, Outcome, Output,
+    RaftReplica, ReplicaId, Result, Role, Status,
 };
 
 /// Proposals are offered to the replica together up to this size. A larger one is offered alone, so
@@ -62,9 +61,6 @@ const STEP_LEN_MAX: usize = 4 << 20;
 /// A step appends no further fragment after this many bytes. Each is also copied for every peer
 /// before the next heartbeat leaves, and a large write keeps all processors busy meanwhile.
 const STEP_FRAGMENTS_LEN_MAX: usize = 1 << 20;
-
-/// A report of congestion applies for this long, which outlasts a retransmission by TCP.
-const CONGESTION_US: u64 = 300_000;
 
 /// The election timeout while a link is congested. A leader that hangs is still replaced, although
 /// the data of other groups keeps arriving from its node.
@@ -86,6 +82,37 @@ pub struct GroupConfig {
     pub nodes: NodeList,
     /// The interval between ticks in microseconds.
     pub tick_us: u64,
+    /// A leader hands over to a clearly faster node once a write has waited this many microseconds
+    /// for its disk. 0 turns that off.
+    pub disk_stall_us_max: u64,
+    /// A leader hands over if its system has fewer bytes of memory free.
+    pub memory_free_min: u64,
+}
+
+impl GroupConfig {
+    /// The default of [`disk_stall_us_max`](Self::disk_stall_us_max), 1 s.
+    pub const DISK_STALL_US_MAX: u64 = 1_000_000;
+
+    /// Returns the default settings, which have no limit on free memory.
+    pub fn new(nodes: NodeList, tick_us: u64) -> Self {
+        Self { nodes, tick_us, disk_stall_us_max: Self::DISK_STALL_US_MAX, memory_free_min: 0 }
+    }
+}
+
+/// What a driver knows about its node. It [reports](GroupMember::report) this before each tick, and
+/// the member draws all conclusions.
+#[derive(Clone, Debug, Default)]
+pub struct NodeFacts {
+    /// The round trip to each peer that is heard.
+    pub round_trips: Arc<RoundTrips>,
+    /// Whether the heartbeats of the node's failure detector can reach no other member of the group.
+    /// Raft has separate heartbeats, which may continue.
+    pub is_unheard: bool,
+    /// The bytes of memory that the system has free, if that is known.
+    pub free_memory: Option<u64>,
+    /// The queue to each peer. It is needed only while the member
+    /// [has writes in flight](GroupMember::has_writes_in_flight).
+    pub send_queues: BTreeMap<NodeId, SendQueue>,
 }
 
 /// An event for a [`GroupMember`].
@@ -164,20 +191,32 @@ pub struct Effects {
     pub map_changes: Vec<MapChange>,
     /// Committed entries to apply, on any thread.
     pub apply: Option<ApplyTask>,
+    /// Work for the disk, to run in this order on another thread. Each result must come back as
+    /// [`Event::DiskDone`].
+    pub disk_tasks: Vec<DiskTask>,
     /// The results of reads and operator commands, by token.
     pub results: Vec<(u64, Result<(), Refusal>)>,
     /// The results of [`Input::Wait`], by token. `None` means that no leader can tell at present.
     pub copies: Vec<(u64, Option<Copies>)>,
     /// The replica's other outcomes, such as role changes, for logging and checking.
     pub outcomes: Vec<Outcome>,
-    /// Whether a proposal was refused because this node's disk is full.
-    pub is_disk_full: bool,
+    /// The transfer that this leader has started, for logging and checking.
+    pub transfer: Option<(NodeId, Reason)>,
     /// Whether this replica has missed a broadcast. Later broadcasts are withheld until the driver
     /// has handled the loss and reset this field, which it must do before it steps the next
     /// message.
     pub has_missed_broadcast: bool,
     /// A peer that does not seem to hear this node. The connection to it should be replaced.
     pub redial: Option<NodeId>,
+}
+
+impl Effects {
+    /// Sends a message to all other members of the group.
+    pub(super) fn tell_members(&mut self, status: &Status, message: &PeerMessage) {
+        let members = status.membership.members.iter().map(|member| member.id);
+        let nodes = other_hosts(status.id, members);
+        self.messages.extend(nodes.into_iter().map(|node| (node, message.clone())));
+    }
 }
 
 /// A proposal that has not been appended or forwarded yet.
@@ -218,9 +257,10 @@ pub struct GroupMember {
     forwarding: Forwarding,
     broadcasts: Broadcasts,
     notices: Notices,
-    handover: Handover,
-    /// `None` unless the executor has a [health](super::Executor::health).
-    takeover: Option<Takeover>,
+    leadership: Leadership,
+    waiting: Waiting,
+    /// The driver's latest report.
+    node: NodeFacts,
     keyspaces: Vec<String>,
     role: Role,
     term: u64,
@@ -245,9 +285,6 @@ pub struct GroupMember {
     /// entries, or for the fragments of an earlier round.
     rounds: VecDeque<Round>,
     fragmenter: Fragmenter,
-    /// The progress of the ingestion that is being applied, and when it last changed.
-    ingestion_progress: Option<u64>,
-    ingestion_moved_us: u64,
     /// The bytes that the current step has appended.
     appended_len: usize,
     /// Reads that wait for the end of the pass or for the group's time.
@@ -276,12 +313,12 @@ impl GroupMember {
         let machine = Box::new(GroupMachine::new(machine, shared.clone()));
 
         let election_us = config.tick_us * u64::from(options.election_ticks);
+        let election_ticks = options.election_ticks.into();
         let seed = options.seed;
         let group_id = options.db.group;
-        let timing =
-            Timing { tick_us: config.tick_us, election_ticks: options.election_ticks.into() };
+        let timing = Timing { tick_us: config.tick_us, election_ticks };
         let mode = ModeLayer::new(options.db.group, timing);
-        let reconciler = Reconciler::new(options.db.group, options.election_ticks);
+        let reconciler = Reconciler::new(options.db.group);
         let needs_map = options.starts_dormant;
         let fragmenter = Fragmenter::new(options.fragment_len);
 
@@ -300,6 +337,9 @@ impl GroupMember {
         let seeds = [seed, status.id.0, replica.hard_state().open_count];
         let mut group = Self {
             forwarding: Forwarding::new(shared.registry.clone(), election_us, seeds),
+            leadership: Leadership::new(group_id, &config, election_ticks, takeover),
+            waiting: Waiting::default(),
+            node: NodeFacts::default(),
             clock: GroupClock::new(shared.time().clone()),
             replica,
             shared,
@@ -310,8 +350,6 @@ impl GroupMember {
             reconciler,
             broadcasts: Broadcasts::default(),
             notices: Notices::default(),
-            handover: Handover::new(group_id, election_us),
-            takeover,
             keyspaces,
             role: status.role,
             term: status.term.0,
@@ -326,8 +364,6 @@ impl GroupMember {
             held: Vec::new(),
             rounds: VecDeque::new(),
             fragmenter,
-            ingestion_progress: None,
-            ingestion_moved_us: 0,
             appended_len: 0,
             reads: Vec::new(),
             error: None,
@@ -346,6 +382,7 @@ impl GroupMember {
     /// [`Error::Message`] means that a peer's message was rejected. Any other error has stopped the
     /// replica, which refuses requests from then on. The effects are valid in either case.
     pub fn step(&mut self, input: Input, now: Now, effects: &mut Effects) -> Result<()> {
+        let _keeps_time = blocking::forbid();
         self.now = now;
         self.appended_len = 0;
         self.replica.set_time(now.steady_us);
@@ -369,6 +406,7 @@ impl GroupMember {
         if ends_pass {
             self.notices.release(now.steady_us, &mut effects.messages);
         }
+        self.replica.hand_over_tasks(&mut effects.disk_tasks);
         self.error.take().map_or(Ok(()), Err)
     }
 
@@ -376,6 +414,7 @@ impl GroupMember {
         let now_us = self.now.steady_us;
         match input {
             Input::Tick => {
+                self.adapt_timeouts();
                 self.notices.tick(now_us);
                 self.end_pass(Event::Tick, effects);
                 self.tick(effects);
@@ -393,29 +432,31 @@ impl GroupMember {
             Input::Read { token } => self.reads.push(token),
             Input::Wait { token, entry } => self.wait(token, entry, effects),
             Input::Admin { token, command } => {
-                if let Err(refusal) = self.admin(token, &command, effects) {
-                    effects.results.push((token, Err(refusal)));
-                }
+                let result = self.admin(&command, effects);
+                effects.results.push((token, result));
             }
             Input::Received(from, message) => self.receive(from, message, effects),
             Input::Suspected(nodes) => {
                 self.mode.set_suspected(&nodes, effects);
-                self.reconciler.note_suspected(&nodes);
+                self.leadership.preference.note_suspected(&nodes);
                 for node in nodes.difference(&self.suspected) {
                     self.forget_clients(*node);
                 }
                 self.suspected = nodes;
             }
-            Input::Advice(advice) => self.reconciler.set_advice(advice),
+            Input::Advice(advice) => self.leadership.preference.set_advice(advice),
             Input::Map(map) => {
                 self.adopt_map(map, effects);
-                self.follow_map(effects);
+                let review = self.follow_map(effects);
+                self.review_leadership(review, effects);
                 self.check_departure();
             }
             Input::NotSent(id) => self.forwarding.refuse_unsent(id),
             Input::Disconnected(peer) | Input::Interrupted(peer) => {
                 self.forget_clients(peer);
-                if let (Input::Disconnected(_), Some(takeover)) = (&input, &self.takeover) {
+                if let (Input::Disconnected(_), Some(takeover)) =
+                    (&input, &self.leadership.takeover)
+                {
                     takeover.forget(peer);
                 }
                 self.forwarding.hurry(now_us, |leader| leader == peer);
@@ -438,8 +479,8 @@ impl GroupMember {
             }
             Input::Congested(_) => {}
 
-            Input::Resign => self.handover.resign(),
-            Input::Stop => self.handover.stop(self.is_leader(), now_us),
+            Input::Resign => self.leadership.handover.resign(),
+            Input::Stop => self.leadership.handover.stop(self.is_leader(), now_us),
             Input::Applied(applied) => self.step_replica(Event::Applied(applied), effects),
             Input::Replica(event) => self.step_replica(event, effects),
         }
@@ -454,7 +495,11 @@ impl GroupMember {
     /// Whether the shutdown that [`Input::Stop`] has started is over. The driver then calls
     /// [`abandon_requests`](Self::abandon_requests) and [`close`](Self::close).
     pub fn may_close(&self) -> bool {
-        self.handover.may_close(self.duties(), &self.replica.status(), self.now.steady_us)
+        self.leadership.handover.may_close(
+            self.duties(),
+            &self.replica.status(),
+            self.now.steady_us,
+        )
     }
 
     /// Whether `input` and the [`Input::Flush`] after it would not wait for the disk, so that a
@@ -501,36 +546,35 @@ impl GroupMember {
         self.replica.set_retention_bytes_max(bytes);
     }
 
+    /// Takes the facts about this node. A driver calls this before each tick.
+    pub fn report(&mut self, facts: NodeFacts) {
+        self.node = facts;
+    }
+
     /// Adapts the election timeout to the round trip to the nearest majority of the voters. It never
-    /// falls below [`Options::election_ticks`]. A driver calls this with each tick.
-    pub fn follow_round_trips(&mut self, round_trips: &RoundTrips) {
+    /// falls below [`Options::election_ticks`].
+    fn adapt_timeouts(&mut self) {
         let tick_us = self.tick_us;
+        let now_us = self.now.steady_us;
         let needed_by = |peer| {
-            let timeout_us = election_timeout_for(*round_trips.get(&NodeId::hosting(peer))?);
-            Some(u64::try_from(timeout_us.as_micros()).expect("the timeout is bounded") / tick_us)
+            let timeout = election_timeout_for(*self.node.round_trips.get(&NodeId::hosting(peer))?);
+            Some(u64::try_from(timeout.as_micros()).expect("the timeout is bounded") / tick_us)
         };
 
         // Heartbeats are late because of load. An election would not help, because the next leader
         // would have the same load.
-        let is_loaded = self.now.steady_us < self.congested_until_us.max(self.heavy_until_us);
-        let ticks_min = if is_loaded { CONGESTED_ELECTION_US / tick_us } else { 0 };
-        self.replica.adapt_election_timeout(ticks_min, needed_by);
+        let is_loaded = now_us < self.congested_until_us.max(self.heavy_until_us);
+        let mut timeout_us_min = if is_loaded { CONGESTED_ELECTION_US } else { 0 };
+        if self.replica.is_transferring() {
+            timeout_us_min = timeout_us_min.max(self.leadership.transfer_us(now_us));
+        }
+        self.replica.adapt_election_timeout(timeout_us_min / tick_us, needed_by);
 
         // These wait for one particular member, which may be the furthest.
         let ticks = self.replica.longest_timeout(needed_by);
         self.mode.set_election_ticks(ticks);
-        self.forwarding.set_election_us(ticks * self.tick_us);
-        self.handover.set_election_us(ticks * self.tick_us);
-        self.reconciler.set_election_ticks(ticks);
-        if let Some(takeover) = &mut self.takeover {
-            takeover.set_election_us(ticks * self.tick_us);
-        }
-    }
-
-    /// Returns the voter to which this leader should hand over. It passes over a node that keeps
-    /// failing or has poor links, if another one keeps up.
-    pub fn successor(&self) -> Option<ReplicaId> {
-        self.reconciler.successor(self.replica.status())
+        self.forwarding.set_election_us(ticks * tick_us);
+        self.leadership.set_election_timeout(ticks, tick_us);
     }
 
     /// Whether the replica on `node` leads this one, or follows it.
@@ -589,7 +633,7 @@ impl GroupMember {
 
     /// Whether this replica is a follower that is next to be removed from its group.
     pub fn is_leaving(&self) -> bool {
-        self.handover.is_next_to_leave() && !self.is_leader()
+        self.leadership.handover.is_next_to_leave() && !self.is_leader()
     }
 
     /// Whether any proposal in this node's log or executor still waits for its outcome.
@@ -608,6 +652,11 @@ impl GroupMember {
     /// Whether a proposal that this node has sent to the leader still waits for its outcome.
     pub fn has_forwarded_proposals(&self) -> bool {
         self.forwarding.has_unanswered()
+    }
+
+    /// Whether the log has uncommitted entries, or a forwarded proposal has no outcome.
+    pub fn has_writes_in_flight(&self) -> bool {
+        self.replica.committed() < self.replica.last() || self.has_forwarded_proposals()
     }
 
     /// Whether an entry that this node has appended still waits for its outcome.
@@ -665,9 +714,9 @@ impl GroupMember {
         }
         if self.is_leader() {
             // A refusal is retried in the next pass.
-            let _ = self.propose_keyspaces(effects);
+            let _ = self.propose_keyspaces();
         }
-        self.append_fragments(effects);
+        self.append_fragments();
         self.append_rounds(effects);
         // A read judges expiry by the group's time, so it waits until that is known.
         if self.knows_time() || self.replica.has_stopped() {
@@ -736,13 +785,13 @@ impl GroupMember {
                 }
                 Some(Accepted::Append { entries, waiter, .. }) => {
                     let proposal = Proposal { entries, waiter };
-                    match self.mode.check_in_sync().and_then(|()| self.propose_keyspaces(effects)) {
+                    match self.mode.check_in_sync().and_then(|()| self.propose_keyspaces()) {
                         Err(refusal) => self.refuse(proposal.waiter, Source::Executor, refusal),
                         Ok(()) if !is_whole => {
-                            self.queue_fragmented(proposal, Source::Executor, effects);
-                            self.append_fragments(effects);
+                            self.queue_fragmented(proposal, Source::Executor);
+                            self.append_fragments();
                         }
-                        Ok(()) => _ = self.append_alone(proposal, Source::Executor, effects),
+                        Ok(()) => _ = self.append_alone(proposal, Source::Executor),
                     }
                 }
             }
@@ -750,9 +799,9 @@ impl GroupMember {
     }
 
     /// Queues a proposal that has a large entry, or that must stay behind one.
-    fn queue_fragmented(&mut self, proposal: Proposal, source: Source, effects: &mut Effects) {
+    fn queue_fragmented(&mut self, proposal: Proposal, source: Source) {
         if let Err(refusal) = self.replica.check_proposal(&proposal.entries) {
-            effects.is_disk_full |= refusal == Refusal::DiskFull;
+            self.note_refusal(&refusal);
             self.refuse(proposal.waiter, source, refusal);
         } else if self.replica.is_too_much_waiting(self.fragmenter.len()) {
             self.refuse(proposal.waiter, source, Refusal::Overloaded);
@@ -762,7 +811,7 @@ impl GroupMember {
     }
 
     /// Appends the next fragments of large entries, and the proposals whose fragments are complete.
-    fn append_fragments(&mut self, effects: &mut Effects) {
+    fn append_fragments(&mut self) {
         while !self.fragmenter.is_idle() {
             if self.replica.has_stopped() {
                 return self.refuse_fragmented(None, &Refusal::Stopped);
@@ -783,7 +832,7 @@ impl GroupMember {
 
             match self.fragmenter.next(self.replica.engine(), self.replica.committed()) {
                 Step::Wait => return,
-                Step::Append(entry) => match self.append(vec![entry], effects) {
+                Step::Append(entry) => match self.append(vec![entry]) {
                     Ok(position) => self.fragmenter.appended(position.index),
                     // The discard belongs to no waiting proposal, and the next pass repeats it.
                     Err(_) if self.fragmenter.is_discarding() => return,
@@ -792,13 +841,13 @@ impl GroupMember {
                         self.refuse(proposal.waiter, source, refusal);
                     }
                 },
-                Step::Finish => self.finish_fragmented(effects),
+                Step::Finish => self.finish_fragmented(),
             }
         }
     }
 
     /// Appends the proposal whose fragments are all in the log.
-    fn finish_fragmented(&mut self, effects: &mut Effects) {
+    fn finish_fragmented(&mut self) {
         let (mut proposal, source, has_fragments) = self.fragmenter.finish();
 
         // Other entries have been appended since this proposal was stamped. Stamp it again, so that
@@ -811,7 +860,7 @@ impl GroupMember {
 
         // The in-sync set may have shrunk since the proposal was queued.
         let is_appended = match self.mode.check_in_sync() {
-            Ok(()) => self.append_alone(proposal, source, effects),
+            Ok(()) => self.append_alone(proposal, source),
             Err(refusal) => {
                 self.refuse(proposal.waiter, source, refusal);
                 false
@@ -840,10 +889,10 @@ impl GroupMember {
     }
 
     /// Appends one proposal, or reports why not. Returns whether it was appended.
-    fn append_alone(&mut self, proposal: Proposal, source: Source, effects: &mut Effects) -> bool {
+    fn append_alone(&mut self, proposal: Proposal, source: Source) -> bool {
         let Proposal { entries, waiter } = proposal;
         let count = entries.len() as u64;
-        match self.append(entries, effects) {
+        match self.append(entries) {
             Ok(first) => {
                 self.shared.register(first, count, waiter);
                 return true;
@@ -875,7 +924,7 @@ impl GroupMember {
                 execution.confirm(token & !ROUND_TOKEN, result);
             }
         } else if Handover::owns(token) {
-            self.handover.finish_link_check(token, &result);
+            self.leadership.handover.finish_link_check(token, &result);
         } else {
             effects.results.push((token, result));
         }
@@ -896,25 +945,59 @@ impl GroupMember {
             execution.set_quorum_full(self.replica.is_quorum_full());
             execution.refuse_if_stuck(steady_us);
         }
-        self.report_busy(effects);
-        self.report_slow_syncs();
+        self.review_delays(effects);
         self.refuse_stuck_fragmented();
 
-        if self.reconciler.tick(&self.suspected) {
-            self.follow_map(effects);
+        if self.replica.engine().is_ingestion_postponed() {
+            self.leadership.health.note_disk_full();
         }
+        self.leadership.health.tick(self.is_leader() && self.node.is_unheard, steady_us);
+        self.leadership.preference.tick(&self.suspected);
+        let review =
+            if self.reconciler.tick() { self.follow_map(effects) } else { Review::Unsettled };
+        self.review_leadership(review, effects);
 
         self.check_departure();
         self.check_link_to_successor(effects);
-        if self.handover.is_transfer_due(self.is_leader()) || self.forwarding.is_full() {
-            self.step_down(effects);
+    }
+
+    /// Starts the transfer that the rules of `leadership` call for, if this node leads.
+    fn review_leadership(&mut self, review: Review, effects: &mut Effects) {
+        let is_executor_stuck = self.shared.take_stuck_executor();
+        if !self.is_leader() || self.replica.has_stopped() {
+            return;
+        }
+
+        let now_us = self.now.steady_us;
+        let is_executor_busy = review == Review::Settled
+            && self.leadership.takeover.is_some()
+            && self.execution().is_some_and(|execution| execution.check_busy(now_us))
+            && !canary!("group/slow-command-interrupted");
+        let facts = leadership::Facts {
+            status: &self.replica.status(),
+            node: &self.node,
+            log: &self.replica.engine().log().stats(),
+            map: self.map.as_deref(),
+            suspected: &self.suspected,
+            review,
+            disk: self.waiting.disk(),
+            is_transferring: self.replica.is_transferring(),
+            has_too_many_forwarders: self.forwarding.is_full(),
+            is_executor_busy,
+            is_executor_stuck,
+        };
+
+        if let Some((to, reason)) = self.leadership.next_transfer(&facts, now_us) {
+            effects.transfer = Some((NodeId::hosting(to), reason));
+            self.step_replica(Event::Transfer { to }, effects);
         }
     }
 
     /// Abandons a round that has stalled, and lets another node take over if this one cannot run
     /// commands.
     fn check_executor(&mut self, effects: &mut Effects) {
-        let (Some(takeover), Some(execution)) = (&mut self.takeover, self.shared.execution())
+        let (Some(takeover), Some(execution)) =
+            (&mut self.leadership.takeover, self.shared.execution())
         else {
             return;
         };
@@ -938,66 +1021,70 @@ impl GroupMember {
         }
 
         let is_stalled = is_abandoned_now || round.is_some_and(|round| round.is_abandoned);
-        if takeover.tick(is_stalled, now_us)
-            && let Some(to) = takeover.give_way(&self.replica.status(), is_wanted, now_us, effects)
-        {
-            self.step_replica(Event::Transfer { to }, effects);
+        if takeover.tick(is_stalled, now_us) {
+            takeover.give_way(&self.replica.status(), is_wanted, now_us, effects);
         }
     }
 
-    /// Tells the proposers on all nodes to keep waiting, if slow work is in progress.
-    fn report_busy(&mut self, effects: &mut Effects) {
+    /// Carries out the rules of `waiting`.
+    fn review_delays(&mut self, effects: &mut Effects) {
         let now_us = self.now.steady_us;
-        let is_fragmenting = self.fragmenter.is_progressing(&self.replica, now_us);
-        let has_slow_entry = self.is_ingesting() || is_fragmenting;
+        let has_forwarded = self.forwarding.has_unanswered();
+        self.forwarding.announce_replies(now_us, effects);
 
         // The leader's replies share a connection with its appends. A slow follower gets a reply
         // only after the megabytes that were sent earlier, even if its write is long committed.
-        let is_reply_queued =
-            self.throttle.has_applied_bulk(&self.replica) && self.forwarding.has_unanswered();
+        let is_reply_queued = self.throttle.has_applied_bulk(&self.replica) && has_forwarded;
         let is_sending =
             self.followed().is_some() && now_us < self.forwarding.last_arrival_us(self.term);
-        if has_slow_entry || is_reply_queued || is_sending {
-            self.note_busy();
-        }
-        self.forwarding.announce_replies(now_us, effects);
-
-        let is_executing = self.execution().is_some_and(|execution| execution.check_busy(now_us));
-        if is_executing || has_slow_entry && self.is_leader() {
-            self.send_to_peers(&PeerMessage::Busy, effects);
-        }
-    }
-
-    /// Tells the proposers on this node to keep waiting, if the disks are slow. Every member sees
-    /// that for itself, so it takes no message.
-    fn report_slow_syncs(&self) {
-        let log = LogProgress {
-            last: Index(self.replica.engine().log().last().0),
-            durable: self.replica.engine().durable(),
-            committed: self.replica.committed(),
-            syncs: self.replica.engine().log().syncs(),
-            has_leader: self.leader.is_some(),
+        let facts = waiting::Facts {
+            is_executing: self.execution().is_some_and(|execution| execution.check_busy(now_us)),
+            is_fragmenting: self.fragmenter.is_progressing(&self.replica, now_us),
+            has_forwarded,
+            is_in_transit: is_reply_queued || is_sending,
+            has_held: !self.held.is_empty() || !self.rounds.is_empty(),
+            replica: &self.replica,
+            node: &self.node,
         };
-        self.shared.observe_syncs(log, self.now.steady_us);
+
+        let verdict = self.waiting.tick(&facts, &self.shared.delays, now_us, effects);
+        if verdict.postpones_forwards {
+            self.forwarding.postpone(self.term, now_us);
+        }
+        if verdict.refuses_unlogged {
+            self.refuse_unlogged(effects);
+        }
     }
 
-    /// Returns whether an ingestion is being applied, and its disk has not hung.
-    fn is_ingesting(&mut self) -> bool {
-        let progress = self.replica.engine().ingestion_progress();
-        if progress != self.ingestion_progress {
-            self.ingestion_progress = progress;
-            self.ingestion_moved_us = self.now.steady_us;
+    /// Refuses the writes that wait for a place in the log.
+    fn refuse_unlogged(&mut self, effects: &mut Effects) {
+        self.refuse_fragmented(None, &Refusal::Overloaded);
+        for Queued { proposal, .. } in self.held.drain(..) {
+            proposal.waiter.fail(Failure::Refused(Refusal::Overloaded));
         }
-        progress.is_some() && self.now.steady_us < self.ingestion_moved_us + APPLY_US_MAX
+
+        let Some(execution) = self.execution().cloned() else { return };
+        while let Some(round) = self.rounds.pop_front() {
+            match execution.accept(round) {
+                None => {}
+                Some(Accepted::Confirm(serial)) => {
+                    self.step_replica(Event::Read { token: ROUND_TOKEN | serial }, effects);
+                }
+                Some(Accepted::Append { waiter, .. }) => {
+                    execution.refuse_append(waiter, &Refusal::Overloaded);
+                }
+            }
+        }
+        execution.refuse_queued(&Refusal::Overloaded);
     }
 
     fn note_congested(&mut self) {
-        self.congested_until_us = self.now.steady_us + CONGESTION_US;
-        self.shared.note_congested(self.now.steady_us);
+        self.congested_until_us = self.now.steady_us + REPORT_US;
+        self.shared.delays.note(Delay::Congested, self.now.steady_us);
     }
 
     fn note_busy(&self) {
-        self.shared.note_busy(self.now.steady_us);
+        self.shared.delays.note(Delay::Busy, self.now.steady_us);
         self.forwarding.postpone(self.term, self.now.steady_us);
     }
 
@@ -1013,24 +1100,16 @@ impl GroupMember {
         }
     }
 
-    /// Transfers leadership. Unlike an operator's transfer, this keeps the preferred leader.
-    fn step_down(&mut self, effects: &mut Effects) {
-        if let Some(to) = self.successor() {
-            self.step_replica(Event::Transfer { to }, effects);
-        }
-    }
-
     fn advance_stop(&mut self, effects: &mut Effects) {
-        if self.handover.is_stopping()
-            && self.handover.advance_stop(self.duties(), &self.replica.status(), self.now.steady_us)
-        {
-            self.step_down(effects);
+        if self.leadership.handover.is_stopping() {
+            self.leadership.handover.advance_stop(self.duties(), self.now.steady_us);
+            self.review_leadership(Review::Unsettled, effects);
         }
     }
 
     fn check_departure(&mut self) {
         if let Some(map) = &self.map {
-            self.handover.check_departure(map, self.nodes.own, &self.replica);
+            self.leadership.handover.check_departure(map, self.nodes.own, &self.replica);
         }
     }
 
@@ -1038,7 +1117,7 @@ impl GroupMember {
     /// A leader need not refuse any, because it learns their outcomes itself. Patient requests (see
     /// `Executor::patience_check`) pass too, so that the node can withdraw its blocked clients.
     fn refuse_while_leaving(&self, proposals: Vec<Proposal>) -> Vec<Proposal> {
-        if self.is_leader() || !self.handover.refuses_forwarding() {
+        if self.is_leader() || !self.leadership.handover.refuses_forwarding() {
             return proposals;
         }
 
@@ -1054,11 +1133,16 @@ impl GroupMember {
 
     fn check_link_to_successor(&mut self, effects: &mut Effects) {
         let successor = self.followed();
-        match self.handover.check_link(self.led_term(), successor.is_some(), self.now.steady_us) {
+        match self.leadership.handover.check_link(
+            self.led_term(),
+            successor.is_some(),
+            self.now.steady_us,
+        ) {
             None => {}
             Some(LinkCheck::Start(token)) => self.reads.push(token),
             Some(LinkCheck::Overdue) => {
-                let is_needed = self.handover.decide_redial(self.duties(), &self.replica.status());
+                let is_needed =
+                    self.leadership.handover.decide_redial(self.duties(), &self.replica.status());
                 if is_needed {
                     effects.redial = successor;
                 }
@@ -1066,34 +1150,19 @@ impl GroupMember {
         }
     }
 
-    fn send_to_peers(&self, message: &PeerMessage, effects: &mut Effects) {
-        let peers = self.replica.status().peers.into_iter();
-        effects.messages.extend(peers.map(|peer| (NodeId::hosting(peer.id), message.clone())));
-    }
-
     /// Moves this replica's identity, and on the leader the membership, toward the map.
-    fn follow_map(&mut self, effects: &mut Effects) {
-        let Some(map) = &self.map else { return };
-        if self.replica.has_stopped() {
-            return;
-        }
-
-        if let Some(takeover) = &self.takeover {
-            self.reconciler.set_impaired(takeover.impaired_peers());
-
-            // A transfer would discard a slow command, which could then never complete.
-            let is_busy = self
-                .shared
-                .execution()
-                .is_some_and(|execution| execution.check_busy(self.now.steady_us));
-            self.reconciler.set_busy(is_busy && !canary!("group/slow-command-interrupted"));
-        }
-        let changes = &mut effects.map_changes;
-        let events = match self.reconciler.review(&mut self.replica, map, &self.suspected, changes)
-        {
-            Ok(events) => events,
-            Err(error) => return self.note(Err(error)),
+    fn follow_map(&mut self, effects: &mut Effects) -> Review {
+        let Some(map) = self.map.as_ref().filter(|_| !self.replica.has_stopped()) else {
+            return Review::Unsettled;
         };
+
+        let changes = &mut effects.map_changes;
+        changes.extend(self.leadership.preference.review(map, &self.replica.status()));
+        let reviewed = self.reconciler.review(&mut self.replica, map, &self.suspected, changes);
+        let (events, review) = reviewed.unwrap_or_else(|error| {
+            self.note(Err(error));
+            Default::default()
+        });
 
         for event in events {
             // A learner has missed the broadcasts from before it was opened. Repeat their numbers
@@ -1105,6 +1174,7 @@ impl GroupMember {
             }
             self.step_replica(event, effects);
         }
+        review
     }
 
     fn step_replica(&mut self, event: Event, effects: &mut Effects) {
@@ -1115,9 +1185,10 @@ impl GroupMember {
         if let Some(task) = output.apply.take() {
             effects.apply = Some(task);
         }
+        effects.disk_tasks.append(&mut output.disk_tasks);
         for envelope in output.messages.drain(..) {
             if matches!(envelope.message.body, Body::TimeoutNow) {
-                self.handover.note_transfer(envelope.message.term.0);
+                self.leadership.handover.note_transfer(envelope.message.term.0);
             }
             self.mode.send(envelope, effects);
         }
@@ -1138,12 +1209,12 @@ impl GroupMember {
                     self.follow_role();
                     self.forwarding.lead(self.led_term());
                     self.mode.role_changed(&self.replica);
-                    if let Some(takeover) = &mut self.takeover {
+                    if let Some(takeover) = &mut self.leadership.takeover {
                         takeover.role_changed(role, self.now.steady_us);
                     }
                     self.leader = leader.map(NodeId::hosting);
                     if let Some(new) = self.leader {
-                        self.reconciler.note_leader(new, self.term);
+                        self.leadership.preference.note_leader(new, self.term);
                         self.forwarding.hurry(self.now.steady_us, |leader| leader != new);
                         if canary!("group/forward-resent") {
                             for proposal in self.forwarding.take_for_resending(new) {
@@ -1180,9 +1251,9 @@ impl GroupMember {
                 if matches!(envelope.message.body, Body::TimeoutNow)
                     && let Some(map) = &self.map
                 {
-                    self.reconciler.note_resignation(map, from);
+                    self.leadership.preference.note_resignation(map, from);
                 }
-                self.reconciler.observe(&envelope.message);
+                self.leadership.preference.observe(&envelope.message);
                 self.mode.observe(&envelope);
                 self.step_replica(Event::Received(envelope), effects);
             }
@@ -1234,15 +1305,19 @@ impl GroupMember {
                 self.throttle.receive_backlog(from, backlog, self.now.steady_us);
             }
             PeerMessage::Busy => self.note_busy(),
+            PeerMessage::SlowDisk(waited_us) => {
+                self.shared.delays.note(Delay::SlowDisk, self.now.steady_us);
+                self.leadership.health.note_slow_disk(from, waited_us, self.now.steady_us);
+            }
             PeerMessage::Congested if self.exchanges_heartbeats(from) => self.note_congested(),
             PeerMessage::Congested => {}
             PeerMessage::Recovered => {
-                if let Some(takeover) = &self.takeover {
+                if let Some(takeover) = &self.leadership.takeover {
                     takeover.forget(from);
                 }
             }
             PeerMessage::Impaired { impairment, version, reason } => {
-                if let Some(takeover) = &self.takeover {
+                if let Some(takeover) = &self.leadership.takeover {
                     takeover.receive(from, (impairment, version), reason, self.now.steady_us);
                 }
             }
@@ -1277,7 +1352,7 @@ impl GroupMember {
                 continue;
             }
 
-            if let Some(refusal) = self.takeover.as_ref().and_then(Takeover::refusal)
+            if let Some(refusal) = self.leadership.takeover.as_ref().and_then(Takeover::refusal)
                 && self.is_leader()
                 && self.has_command(&queued.proposal)
             {
@@ -1321,20 +1396,20 @@ impl GroupMember {
             }
             let Some(proposal) = self.route(queued, effects) else { continue };
             if is_fragmented {
-                self.queue_fragmented(proposal, source, effects);
+                self.queue_fragmented(proposal, source);
                 continue;
             }
 
             let Proposal { entries, waiter } = proposal;
             let len: usize = entries.iter().map(Vec::len).sum();
             if offer.len + len > OFFER_LEN_MAX {
-                self.offer(std::mem::take(&mut offer), effects);
+                self.offer(std::mem::take(&mut offer));
             }
             offer.len += len;
             offer.waiters.push((entries.len() as u64, waiter));
             offer.entries.extend(entries);
         }
-        self.offer(offer, effects);
+        self.offer(offer);
     }
 
     /// Whether a proposal has a request that [triggers](super::Executor::trigger) the executor.
@@ -1360,7 +1435,7 @@ impl GroupMember {
         let checked = match (term, self.leader) {
             _ if !is_well_formed => Err(Refusal::Invalid("malformed log entry".into())),
             _ if self.is_leader() && term.is_none_or(|term| term == self.term) => {
-                self.mode.check_in_sync().and_then(|()| self.propose_keyspaces(effects))
+                self.mode.check_in_sync().and_then(|()| self.propose_keyspaces())
             }
             (None, Some(leader)) if leader != self.nodes.own => {
                 self.forward(leader, proposal, effects);
@@ -1403,16 +1478,16 @@ impl GroupMember {
 
     fn is_changing_members(&self) -> bool {
         // The entry that ends a joint membership may still be waiting for a segment of the log.
-        self.is_leader() && (self.replica.is_changing() || self.replica.is_briefly_stalled())
+        self.is_leader() && (self.replica.is_changing() || self.replica.waits_for_disk())
     }
 
     /// Proposes the machine's missing keyspaces, once per term and before any command.
-    fn propose_keyspaces(&mut self, effects: &mut Effects) -> Result<(), Refusal> {
+    fn propose_keyspaces(&mut self) -> Result<(), Refusal> {
         if self.keyspaces_term != self.term {
             let entries = keyspace_entries(self.replica.engine(), &self.keyspaces)
                 .map_err(|error| Refusal::Invalid(error.to_string()))?;
             if !entries.is_empty() {
-                self.append(entries, effects)?;
+                self.append(entries)?;
             }
             self.keyspaces_term = self.term;
         }
@@ -1420,7 +1495,7 @@ impl GroupMember {
     }
 
     /// Appends a batch of proposals, and registers or fails each of their waiters.
-    fn offer(&mut self, offer: Offer, effects: &mut Effects) {
+    fn offer(&mut self, offer: Offer) {
         if offer.entries.is_empty() {
             return;
         }
@@ -1432,12 +1507,12 @@ impl GroupMember {
                 let taken = usize::try_from(count).expect("the entries are in memory");
                 let entries: Vec<_> = rest.by_ref().take(taken).collect();
                 let len = entries.iter().map(Vec::len).sum();
-                self.offer(Offer { entries, len, waiters: vec![(count, waiter)] }, effects);
+                self.offer(Offer { entries, len, waiters: vec![(count, waiter)] });
             }
             return;
         }
 
-        let mut appended = self.append(offer.entries, effects);
+        let mut appended = self.append(offer.entries);
         for (count, waiter) in offer.waiters {
             match &mut appended {
                 Ok(first) => {
@@ -1453,7 +1528,7 @@ impl GroupMember {
 
     /// Appends all entries or none, and returns the position of the first. They cannot be committed
     /// before the replica's next step.
-    fn append(&mut self, entries: Vec<Vec<u8>>, effects: &mut Effects) -> Result<LogId, Refusal> {
+    fn append(&mut self, entries: Vec<Vec<u8>>) -> Result<LogId, Refusal> {
         let len: usize = entries.iter().map(Vec::len).sum();
         let refusal = match self.replica.offer(entries) {
             Ok(Ok(first)) => {
@@ -1471,8 +1546,14 @@ impl GroupMember {
                 Refusal::Stopped
             }
         };
-        effects.is_disk_full |= refusal == Refusal::DiskFull;
+        self.note_refusal(&refusal);
         Err(refusal)
+    }
+
+    fn note_refusal(&mut self, refusal: &Refusal) {
+        if *refusal == Refusal::DiskFull {
+            self.leadership.health.note_disk_full();
+        }
     }
 
     /// Sends a proposal to the leader. It is never sent again, because it might be executed twice.
@@ -1558,7 +1639,7 @@ impl GroupMember {
         if self.is_leader() {
             let voters = self.replica.status().membership.voters();
             let nodes = voters.into_iter().map(NodeId::hosting).collect();
-            self.clock.decide(self.nodes.own, &nodes, self.now);
+            self.clock.decide(self.nodes.own, &nodes, self.replica.last_time_ms(), self.now);
         }
     }
 
@@ -1579,21 +1660,18 @@ impl GroupMember {
         }
     }
 
-    fn admin(
-        &mut self,
-        token: u64,
-        command: &AdminCommand,
-        effects: &mut Effects,
-    ) -> Result<(), Refusal> {
+    fn admin(&mut self, command: &AdminCommand, effects: &mut Effects) -> Result<(), Refusal> {
+        if self.replica.has_stopped() {
+            return Err(Refusal::Stopped);
+        }
         if !self.is_leader() {
             return Err(self.leader.map_or(Refusal::NoLeader, Refusal::NotLeader));
         }
-        let to = reconciler::target(command, &self.replica.status(), self.successor())?;
-        if let Some(map) = &self.map {
-            self.reconciler.note_manual_transfer(map, NodeId::hosting(to));
-        }
-        self.step_replica(Event::Transfer { to }, effects);
-        effects.results.push((token, Ok(())));
+
+        let status = self.replica.status();
+        let map = self.map.as_deref();
+        self.leadership.request(command, &status, map, self.now.steady_us)?;
+        self.review_leadership(Review::Unsettled, effects);
         Ok(())
     }
 

@@ -7,8 +7,8 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
+use super::leadership::REASON_LEN_MAX;
 use super::mode::message::KINDS as MODE_KINDS;
-use super::takeover::REASON_LEN_MAX;
 use super::time::WRONG_CLOCKS_MAX;
 use super::{
     Backlog, ClockReport, Failure, GroupId, Impairment, LogId, ModeMessage, NodeId, Refusal,
@@ -32,6 +32,7 @@ const WRITE_RATE: u8 = 12;
 const CONGESTED: u8 = 13;
 const IMPAIRED: u8 = 14;
 const RECOVERED: u8 = 15;
+const SLOW_DISK: u8 = 32;
 
 /// Stands for a missing time in a clock report.
 const NO_TIME: u64 = u64::MAX;
@@ -99,6 +100,9 @@ pub enum PeerMessage {
     /// The sender is receiving data from the recipient, whose heartbeats or their answers may be
     /// queued behind that data. Both then use a longer election timeout for a while.
     Congested,
+    /// An entry or a vote has been waiting for the sender's disk for this many microseconds. The
+    /// recipient's requests keep waiting, and a leader does not hand over to the sender.
+    SlowDisk(u64),
     /// The sender cannot run commands, so it should not lead. It repeats this while that lasts.
     Impaired {
         /// How severe that is.
@@ -197,6 +201,7 @@ impl PeerMessage {
             Self::Mode(message) => message.is_urgent(),
             Self::Time(_)
             | Self::Busy
+            | Self::SlowDisk(_)
             | Self::Congested
             | Self::Impaired { .. }
             | Self::Recovered
@@ -266,6 +271,7 @@ impl PeerMessage {
                 put_clock_report(&mut out, report);
             }
             Self::Busy => begin(BUSY, &[]),
+            Self::SlowDisk(waited_us) => begin(SLOW_DISK, &[*waited_us]),
             Self::Congested => begin(CONGESTED, &[]),
             Self::Recovered => begin(RECOVERED, &[]),
             Self::Impaired { impairment, version, reason } => {
@@ -480,6 +486,7 @@ fn take_message(kind: u8, input: &mut Reader<'_>) -> Result<PeerMessage> {
         }
         TIME => PeerMessage::Time(take_clock_report(input)?),
         BUSY => PeerMessage::Busy,
+        SLOW_DISK => PeerMessage::SlowDisk(input.take()?),
         CONGESTED => PeerMessage::Congested,
         RECOVERED => PeerMessage::Recovered,
         IMPAIRED => {
@@ -541,6 +548,7 @@ mod tests {
             }),
             PeerMessage::Busy,
             PeerMessage::Congested,
+            PeerMessage::SlowDisk(1 << 20),
             PeerMessage::Recovered,
             PeerMessage::Impaired {
                 impairment: Impairment::NoMachine,

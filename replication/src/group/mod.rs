@@ -25,57 +25,44 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `member` | Takes every input, and calls the replica and the modules below. |
-//! | `machine`, `proposals` | Apply committed entries, and return each reply to its proposer. |
-//! | `forwarding` | Sends a follower's proposals to the leader. |
-//! | `execution`, `round`, `broadcasts` | Execute proposals on the leader, and distribute the results. |
-//! | `fragments` | Splits a large entry into several small ones. |
-//! | `sessions`, `reply_cache` | Let a state machine execute a retried request at most once. |
+//! | `proposals` | Takes a write to the leader, splits it if it is large, and returns its reply once. |
+//! | `execution` | Executes proposals on the leader, and applies committed entries on every node. |
 //! | `mode` | Chain replication, and commits that wait for all in-sync replicas. |
 //! | `reconciler` | Changes Raft's membership to match the cluster map. |
-//! | `handover` | Transfers leadership before a shutdown. |
-//! | `takeover` | Transfers leadership from a node whose executor cannot run commands. |
+//! | `leadership` | Decides when the leader hands over, and to which node. |
+//! | `waiting` | Decides how long a request waits. |
 //! | `throttle` | Slows writers down when a voter cannot keep up. |
-//! | `slow_syncs` | Keeps writes from timing out while the disks of a majority are slow. |
 //! | `notices` | Saves the messages that only carry a new commit index. |
 //! | `time` | Derives the time by which keys expire from the clocks of a majority. |
 //! | `message` | Encodes the messages between members. |
 
-mod broadcasts;
 mod execution;
-mod forwarding;
-mod fragments;
-mod handover;
-mod machine;
+mod leadership;
 mod member;
 mod message;
 mod mode;
 mod notices;
 mod proposals;
 mod reconciler;
-mod reply_cache;
-mod round;
-mod sessions;
-mod slow_syncs;
-mod takeover;
 mod throttle;
 mod time;
+mod waiting;
 
+pub use execution::machine::{Application, GroupMachine, ReplyBuffer, Shared, keyspace_entries};
+pub use execution::round::{READING_ROUND, ROUND, mark_round_as_reading, round_entry};
 pub use execution::{Accepted, Execution, Executor, Listener, Load, Progress, Round, Work};
-pub use machine::{Application, GroupMachine, ReplyBuffer, Shared, keyspace_entries};
-pub use member::{Effects, GroupConfig, GroupMember, Input};
+pub use leadership::{AdminCommand, ExecutorHealth, Impairment, Reason};
+pub use member::{Effects, GroupConfig, GroupMember, Input, NodeFacts};
 pub use message::{Copies, ForwardNumber, PeerMessage};
 #[doc(hidden)]
 pub use mode::{Candidate, InSyncTracker, LeaderView};
 pub use mode::{Hop, ModeMessage, ModeStatus, RelayedAck};
+pub use proposals::reply_cache::{CACHED_REPLY_LEN_MAX, ReplyCache, RequestState};
+pub use proposals::sessions::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use proposals::{Completion, CompletionSink, Failure, Proposal, Tag, Waiter};
-pub use reconciler::AdminCommand;
-pub use reply_cache::{CACHED_REPLY_LEN_MAX, ReplyCache, RequestState};
-pub use round::{READING_ROUND, ROUND, mark_round_as_reading, round_entry};
-pub use sessions::{Request, SESSION_WINDOW, SESSIONS_MAX};
-pub use slow_syncs::LogProgress;
-pub use takeover::{ExecutorHealth, Impairment};
 pub use throttle::{Backlog, LagControl};
 pub use time::{ClockReport, GroupTime, Now, WrongClock};
+pub use waiting::{DELAYED_US_MAX, Delay, SendQueue};
 
 pub use crate::Refusal;
 pub use crate::cluster::nodes::{self, NodeInfo, NodeList};

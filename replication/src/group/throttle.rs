@@ -1,4 +1,4 @@
-//! Limits the writers of a group to the rate that its slowest healthy voter sustains.
+//! Limits the writers of a group to the rate that its voters sustain.
 //!
 //! A writer pauses on the node that it is connected to, for as long as that node's engine
 //! [demands](strandline_engine::Engine::pause_for). No thread of the group waits, so throttling
@@ -16,8 +16,12 @@
 //!
 //! Both messages are sent only while there is something to limit, and expire unless they are
 //! repeated. A follower that is down, makes no progress, has a full disk or needs a snapshot limits
-//! nobody. A follower lowers the rate below [`RATE_MIN`] only if the quorum needs it. None of this
-//! affects safety.
+//! nobody. None of this affects safety.
+//!
+//! A follower is *spare* if there is a quorum without it. One that is slightly slower than the
+//! others is still waited for, because it would otherwise need one snapshot after another. But
+//! waiting for spare followers costs the writers at most [`SPARE_COST_PERCENT`] of their rate (see
+//! `Pace`). A follower that needs more falls behind, and catches up when it has recovered.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +29,10 @@ use std::time::Duration;
 use strandline_disk::canary;
 
 use super::{Effects, NodeId, PeerMessage};
-use crate::{Index, MemberRole, PeerState, PeerStatus, RaftReplica, ReplicaId, Role, Status};
+use crate::raft::snapshot::retention::SPARE_COST_PERCENT;
+use crate::{
+    HUNG_AFTER_US, Index, MemberRole, PeerState, PeerStatus, RaftReplica, ReplicaId, Role, Status,
+};
 
 /// The interval at which the rates are computed and sent.
 const REVIEW_INTERVAL_US: u64 = 100_000;
@@ -33,12 +40,14 @@ const REVIEW_INTERVAL_US: u64 = 100_000;
 /// A `Backlog` or a `WriteRate` expires after this long.
 const VALID_US: u64 = 500_000;
 
-/// A replica that has made no progress for this long counts as hung.
-const HUNG_AFTER_US: u64 = 3_000_000;
-
-/// The lowest rate that a follower can impose if there is a quorum without it, in bytes per second.
-/// One that is slower is failing, and must not take the group with it.
+/// The lowest rate that a spare follower can impose, however little is written, in bytes per second.
 const RATE_MIN: u64 = 1 << 20;
+
+/// The limit for a spare follower is lifted for two reviews after this long.
+const PROBE_AFTER_US: u64 = 1_000_000;
+
+/// The rate in the `WriteRate` that ends a limit.
+const NO_LIMIT: u64 = u64::MAX;
 
 /// The most bytes by which a slow voter is meant to lag. Linearizable reads on that voter wait
 /// until it has caught up by that much, and so do commits if the group loses a faster voter.
@@ -109,6 +118,71 @@ impl LagControl {
     }
 }
 
+/// Bounds what the limits for spare followers cost the writers.
+///
+/// The cost of a limit depends on how fast the writers would be without it, so the leader measures
+/// that *free rate* in each review without such a limit. It then keeps an account in bytes:
+///
+/// ```text
+/// debt += 70 % of the free rate * elapsed time - committed bytes
+/// ```
+///
+/// | condition | the limit of a spare follower | because |
+/// |---|---|---|
+/// | it is below a third of the free rate | is ignored | that follower falls behind in any case |
+/// | the debt exceeds a quarter of a second's writes | is lifted | the writers have paid enough |
+/// | it has applied for a second | is lifted briefly | the load may have changed |
+///
+/// For example, with a free rate of 100 MB/s, a follower that takes 80 MB/s is waited for, and one
+/// that takes 20 MB/s costs nothing.
+#[derive(Debug, Default)]
+struct Pace {
+    /// The commit index at the last review.
+    committed: Option<Index>,
+    /// A moving average, in bytes per second.
+    free_rate: u64,
+    debt: u64,
+    /// For how long writers have been limited for a spare follower, if they are.
+    limited_us: Option<u64>,
+    /// Whether the last review has lifted that limit.
+    is_just_lifted: bool,
+}
+
+impl Pace {
+    /// Accounts for the time since the last review, and returns the lowest of the limits of the
+    /// `spare` followers that the writers can afford now.
+    fn choose(&mut self, review: &Review<'_>, spare: impl Iterator<Item = u64>) -> Option<u64> {
+        let now = review.status.committed;
+        let committed = review.bytes_between(self.committed.replace(now).unwrap_or(now), now);
+        let limited_us = match self.limited_us {
+            // The writers need a moment to notice that they are free, so the next review measures.
+            None if self.is_just_lifted => PROBE_AFTER_US,
+            // Without writes there is nothing to measure.
+            Some(limited_us) => limited_us + if committed > 0 { review.elapsed_us } else { 0 },
+            None => {
+                let rate = committed.saturating_mul(1_000_000) / review.elapsed_us;
+                self.free_rate = (3 * self.free_rate + rate) / 4;
+                0
+            }
+        };
+
+        // The cap lets the writers pay the debt off soon after their load has fallen.
+        let debt_max = self.free_rate / 4 + BULK_LEN;
+        let free = self.free_rate.saturating_mul(review.elapsed_us) / 1_000_000;
+        let due = free / 100 * (100 - SPARE_COST_PERCENT);
+        self.debt = (self.debt + due).saturating_sub(committed).min(2 * debt_max);
+
+        let may_limit = self.debt <= debt_max && limited_us < PROBE_AFTER_US;
+        let is_affordable = |rate: &u64| {
+            may_limit && *rate >= self.free_rate / 3 || canary!("group/limping-voter-sets-pace")
+        };
+        let limit = spare.filter(is_affordable).min();
+        self.is_just_lifted = self.limited_us.is_some() && limit.is_none();
+        self.limited_us = limit.map(|_| limited_us);
+        limit
+    }
+}
+
 /// An index that trails the commit index: a peer's match index, or this replica's applied index.
 #[derive(Clone, Copy, Debug, Default)]
 struct Position {
@@ -120,13 +194,15 @@ impl Position {
     /// Moves on to `index`, and returns the rate of writes that this position can follow.
     fn advance(&mut self, index: Index, review: &Review<'_>) -> Option<u64> {
         let Review { replica, status, elapsed_us } = *review;
-        let between =
-            |first, last| replica.bytes_after(first).saturating_sub(replica.bytes_after(last));
-
-        let progress = between(std::mem::replace(&mut self.index, index), index);
+        let progress = review.bytes_between(std::mem::replace(&mut self.index, index), index);
         let target =
             (replica.retention_bytes_max() / 4).clamp(LagControl::TARGET_MIN, LAG_TARGET_MAX);
-        self.control.update(progress, elapsed_us, between(index, status.committed), target)
+        self.control.update(
+            progress,
+            elapsed_us,
+            review.bytes_between(index, status.committed),
+            target,
+        )
     }
 }
 
@@ -137,6 +213,13 @@ struct Review<'a> {
     status: &'a Status,
     /// The time since the previous review.
     elapsed_us: u64,
+}
+
+impl Review<'_> {
+    /// The size of the entries after `first`, up to `last`.
+    fn bytes_between(&self, first: Index, last: Index) -> u64 {
+        self.replica.bytes_after(first).saturating_sub(self.replica.bytes_after(last))
+    }
 }
 
 /// The content of a [`PeerMessage::Backlog`].
@@ -165,6 +248,11 @@ pub(super) struct GroupThrottle {
     bulk_end: Index,
     /// On a follower, the last rate from the leader and when it arrived.
     granted: Option<(u64, u64)>,
+    /// Whether the engine has yet to be given that rate.
+    is_grant_new: bool,
+    /// On a leader, whether the last review has sent a limit to the followers.
+    has_limited_followers: bool,
+    pace: Pace,
     /// On a leader, the last message of each follower and when it arrived.
     backlogs: BTreeMap<NodeId, (Backlog, u64)>,
     /// On a leader, the positions of the healthy voters.
@@ -179,7 +267,8 @@ impl GroupThrottle {
 
     /// Records the message of the leader.
     pub(super) fn receive_rate(&mut self, rate: u64, now_us: u64) {
-        self.granted = Some((rate, now_us));
+        self.granted = (rate != NO_LIMIT).then_some((rate, now_us));
+        self.is_grant_new = true;
     }
 
     /// Whether the replica has applied another [`BULK_LEN`] bytes. Call it on every tick.
@@ -196,6 +285,11 @@ impl GroupThrottle {
 
     /// Updates the write limit of the engine and sends the messages, if a review is due.
     pub(super) fn tick(&mut self, replica: &RaftReplica, now_us: u64, effects: &mut Effects) {
+        // The leader measures the effect of its limit, so that must not wait for this node's review.
+        if std::mem::take(&mut self.is_grant_new) {
+            self.set_limit(replica, self.granted.map(|(rate, _)| rate));
+        }
+
         let elapsed_us = now_us.saturating_sub(self.reviewed_us);
         if elapsed_us < REVIEW_INTERVAL_US {
             return;
@@ -213,7 +307,10 @@ impl GroupThrottle {
         } else {
             self.follow(&review, own, effects)
         };
+        self.set_limit(replica, limit);
+    }
 
+    fn set_limit(&mut self, replica: &RaftReplica, limit: Option<u64>) {
         if std::mem::replace(&mut self.limit, limit) != limit {
             replica.engine().limit_write_rate(limit);
         }
@@ -249,6 +346,7 @@ impl GroupThrottle {
     /// Reports this follower's backlog, and returns the limit for its writers.
     fn follow(&mut self, review: &Review<'_>, own: Backlog, effects: &mut Effects) -> Option<u64> {
         self.matched.clear();
+        self.pace = Pace::default();
 
         let is_hung = self.reviewed_us - self.worked_us > HUNG_AFTER_US;
         let of_compaction = if is_hung { None } else { own.rate };
@@ -268,24 +366,27 @@ impl GroupThrottle {
     fn lead(&mut self, review: &Review<'_>, own: Backlog, effects: &mut Effects) -> Option<u64> {
         self.applied = Position::default();
 
-        let rate = self.rate_of_voters(review).into_iter().chain(own.rate).min()?;
         let backlogs = self.backlogs.values().map(|(backlog, _)| backlog).chain([&own]);
         let waiting = backlogs.filter(|backlog| backlog.has_waiting_writers).count();
-        let share = (rate / waiting.max(1) as u64).max(1);
+        let rate = self.rate_of_group(review, own.rate);
+        let share = rate.map(|rate| (rate / waiting.max(1) as u64).max(1));
 
-        for peer in &review.status.peers {
-            effects.messages.push((NodeId::hosting(peer.id), PeerMessage::WriteRate(share)));
+        if std::mem::replace(&mut self.has_limited_followers, share.is_some()) || share.is_some() {
+            for peer in &review.status.peers {
+                let message = PeerMessage::WriteRate(share.unwrap_or(NO_LIMIT));
+                effects.messages.push((NodeId::hosting(peer.id), message));
+            }
         }
 
         // If the engine already limits itself to this rate, set no limit, so that its statistics
         // name compaction as the cause.
-        (own.rate != Some(share)).then_some(share)
+        share.filter(|share| own.rate != Some(*share))
     }
 
-    /// Returns the lowest rate that a healthy voter other than this leader sustains.
-    fn rate_of_voters(&mut self, review: &Review<'_>) -> Option<u64> {
+    /// Returns the limit for all writers together. `own` is the rate that this leader sustains.
+    fn rate_of_group(&mut self, review: &Review<'_>, own: Option<u64>) -> Option<u64> {
         if canary!("group/slow-voters-ignored") {
-            return None;
+            return own;
         }
 
         let before = std::mem::take(&mut self.matched);
@@ -308,20 +409,20 @@ impl GroupThrottle {
             rates.push(of_lag.into_iter().chain(reported).min());
         }
 
-        // The group may outrun `spare` followers, which the quorum does not need. If it outran any
-        // other, that one would stall, and all commits with it. With the rates in ascending order:
-        //
-        //   result = max(limits[0], min(RATE_MIN, limits[spare]))
-        //
-        // For example, with three voters and followers at 0.1 and 50 MiB/s, the result is
-        // `RATE_MIN`. If the faster follower is down, it is 0.1 MiB/s.
-        let needed = peers.iter().filter(|peer| peer.role.votes()).count().div_ceil(2);
-        let spare = rates.len().saturating_sub(needed);
+        // The group may outrun its slowest followers, as long as a quorum is left. If it outran any
+        // other, that one would stall, and all commits with it.
+        let quorum = peers.iter().filter(|peer| peer.role.votes()).count().div_ceil(2);
+        let spare_count = rates.len().saturating_sub(quorum);
         let mut limits: Vec<u64> = rates.into_iter().flatten().collect();
         limits.sort_unstable();
+        let needed = limits.get(spare_count).copied().into_iter().chain(own).min();
 
-        let floor = limits.get(spare).map_or(RATE_MIN, |rate| RATE_MIN.min(*rate));
-        limits.first().map(|rate| floor.max(*rate))
+        // The throttle for a peer that catches up after a snapshot already costs the writers all
+        // that they give up for spare peers.
+        limits.truncate(if review.replica.has_snapshot_throttle() { 0 } else { spare_count });
+        let spare = limits.into_iter().map(|rate| rate.max(RATE_MIN));
+        let lower = spare.filter(|rate| needed.is_none_or(|needed| *rate < needed));
+        self.pace.choose(review, lower).or(needed)
     }
 }
 
@@ -361,7 +462,7 @@ mod tests {
         let mut after_a_second = |progress| control.update(progress, 1_000_000, 64 * MIB, 32 * MIB);
 
         assert_eq!([0, 0, 0].map(&mut after_a_second), [None; 3]);
-        assert_eq!([1, 0, 0, 0].map(&mut after_a_second), [Some(RATE_MIN); 4]);
+        assert_eq!([1, 0, 0, 0, 0, 0].map(&mut after_a_second), [Some(RATE_MIN); 6]);
         assert_eq!(after_a_second(0), None);
     }
 }

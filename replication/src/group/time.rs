@@ -25,7 +25,8 @@
 //!
 //! A member that has just started has no time, and takes that of any member which has an agreed
 //! one. After a restart of all, the leader refuses writes until a majority of the clocks agree. If
-//! they do not within `GUESS_AFTER_US`, it *guesses* `earliest`, which deletes no key early.
+//! they do not within `GUESS_AFTER_US`, it *guesses* `earliest`, which deletes no key early. If the
+//! log proves that to be in the past, it takes the earliest clock that is not.
 //!
 //! This assumes that the steady clocks run at about the right rate, and that no majority of the
 //! wall clocks is wrong within one `READING_US_MAX`.
@@ -324,8 +325,14 @@ impl GroupClock {
     }
 
     /// Corrects the time by the clocks of the voters. Only a leader may call this, because another
-    /// member's list of voters can be outdated.
-    pub(super) fn decide(&mut self, own_node: NodeId, voters: &BTreeSet<NodeId>, now: Now) {
+    /// member's list of voters can be outdated. `logged_ms` is the time of its last entry, or 0.
+    pub(super) fn decide(
+        &mut self,
+        own_node: NodeId,
+        voters: &BTreeSet<NodeId>,
+        logged_ms: u64,
+        now: Now,
+    ) {
         let own = Interval::of_own_clock(now);
         let mut all: BTreeMap<_, _> =
             self.readings.iter().map(|(node, reading)| (*node, reading.wall)).collect();
@@ -341,8 +348,12 @@ impl GroupClock {
             now.steady_us.saturating_sub(*self.undecided_since_us.get_or_insert(now.steady_us));
         if let Some(allowed) = allowed {
             self.is_agreed |= allowed.width_us() <= TOLERANCE_US;
-            if self.is_agreed || self.offset_us.is_some() || waited_us >= GUESS_AFTER_US {
+            if self.is_agreed || self.offset_us.is_some() {
                 self.offset_us = Some(allowed.nearest(self.offset_us));
+            } else if waited_us >= GUESS_AFTER_US {
+                let logged_us = Interval::of(logged_ms, None, now.steady_us).low_us;
+                let possible = clocks.iter().filter(|one| one.high_us >= logged_us - TOLERANCE_US);
+                self.offset_us = Some(allowed.nearest(possible.map(|one| one.low_us).min()));
             }
         }
         self.find_wrong_clocks(&all);
@@ -355,8 +366,17 @@ impl GroupClock {
             // A clock near the limit would otherwise be reported again and again.
             let is_listed = listed.iter().any(|wrong| wrong.node == node);
             let limit_us = if is_listed { TOLERANCE_US / 2 } else { TOLERANCE_US };
-            let ahead_us = clock.nearest(Some(offset_us)) - offset_us;
-            (ahead_us.abs() > limit_us).then_some(WrongClock { node, ahead_ms: ahead_us / 1000 })
+            let ahead_of = |other_us: i64| clock.nearest(Some(other_us)) - other_us;
+
+            // The clock that a guess has followed may be the wrong one, so it is listed as well,
+            // with its distance from another.
+            let others = clocks
+                .values()
+                .filter(|_| !self.is_agreed)
+                .map(|other| other.nearest(Some(offset_us)));
+            let mut errors = [offset_us].into_iter().chain(others).map(ahead_of);
+            let ahead_us = errors.find(|ahead_us| ahead_us.abs() > limit_us)?;
+            Some(WrongClock { node, ahead_ms: ahead_us / 1000 })
         });
         *listed = wrong.take(WRONG_CLOCKS_MAX).collect();
     }
@@ -386,6 +406,7 @@ mod tests {
         leader: usize,
         now_us: u64,
         delay_us: u64,
+        logged_ms: u64,
         /// The arrival, the sender and the recipient of each report in flight.
         reports: Vec<(u64, usize, usize, ClockReport)>,
     }
@@ -402,6 +423,7 @@ mod tests {
                 leader: 0,
                 now_us: 0,
                 delay_us: 30_000,
+                logged_ms: 0,
                 reports: Vec::new(),
             }
         }
@@ -432,7 +454,7 @@ mod tests {
                 recipients.extend(all.filter(|to| *to != index).map(|to| (to, true)));
             }
             if is_leader {
-                clock.decide(node(index), &voters, now);
+                clock.decide(node(index), &voters, self.logged_ms, now);
             }
             clock.publish(now.steady_us);
 
@@ -529,6 +551,18 @@ mod tests {
         members.clocks[2] = Some(GroupClock::new(Arc::default()));
         members.run(1000);
         members.stays_right(1000);
+    }
+
+    #[test]
+    fn a_guess_passes_over_a_clock_that_is_behind_the_log_and_names_both_nodes() {
+        for ahead_ms in [[0, -120_000, 0], [-120_000, 0, 0], [120_000, 0, 0]] {
+            let mut members = Members::start(&ahead_ms);
+            members.clocks[2] = None;
+            members.logged_ms = EPOCH_MS.cast_unsigned() - 60_000;
+            members.run(GUESS_AFTER_US / 1000 + 1000);
+            members.stays_right(2000);
+            assert_eq!(members.time(0).wrong_clocks().len(), 2);
+        }
     }
 
     #[test]

@@ -5,15 +5,18 @@
 //! receives the [`Core`] as an argument when it needs Raft, the log or the store.
 //! [`RaftReplica`](crate::RaftReplica) owns them all and fixes the order in which they run.
 
+use strandline_disk::canary;
 use strandline_engine::{Engine, Index};
 
+use crate::disk_task::{DiskTasks, Pending};
 use crate::raft::applied_state::terms::RUNS_MAX;
 use crate::raft::consensus::{Consensus, Pipeline};
 use crate::raft::driver_interface::apply_tracker::ApplyTracker;
 use crate::raft::message::{Body, History, Message, SnapshotBody, TermStart};
 use crate::raft::storage::hard_state::HardStateFile;
+use crate::raft::storage::hard_state_saver::HardStateSaver;
 use crate::raft::storage::log::Log;
-use crate::{Envelope, Options, Output, RecoveryStatus, ReplicaId, Result, election_rules};
+use crate::{Envelope, Options, Output, RecoveryStatus, ReplicaId, Result, Role, election_rules};
 
 /// The most terms in the history of a heartbeat. It is small because heartbeats are sent again and
 /// again to a peer that is down. A peer that lags by more terms compares histories when the next
@@ -25,7 +28,8 @@ pub(crate) struct Core {
     pub(crate) options: Options,
     pub(crate) consensus: Consensus,
     pub(crate) pipeline: Pipeline,
-    pub(crate) hard_state: HardStateFile,
+    pub(crate) hard_state: HardStateSaver,
+    pub(crate) tasks: DiskTasks,
     pub(crate) apply_tracker: ApplyTracker,
     /// The driver's monotonic clock, in microseconds.
     now_us: u64,
@@ -43,27 +47,38 @@ impl Core {
         let consensus =
             Consensus::open(&options, log, &hard_state.get(), apply_tracker.membership())?;
         let pipeline = Pipeline::default();
+        let tasks = consensus.log().tasks().clone();
         Ok(Self {
             options,
             consensus,
             pipeline,
-            hard_state,
+            hard_state: HardStateSaver::new(hard_state, tasks.clone()),
+            tasks,
             apply_tracker,
             now_us: 0,
             leaderless_ticks: 0,
         })
     }
 
-    /// Restarts Raft from the log and hard state on disk, as if the replica had been reopened. This
-    /// is how Raft learns of changes that were made to the log or the state without its knowledge.
-    /// The apply tracker must be idle.
-    pub(crate) fn restart_raft(&mut self) -> Result<()> {
+    /// Starts to read the log again, for [`restart_raft`](Self::restart_raft). The apply tracker
+    /// must be idle.
+    pub(crate) fn reload_log(&mut self) -> Pending<Result<Log>> {
         self.apply_tracker.reload();
 
         // The restarted Raft may know a lower commit index, because that index is not saved. The
         // engine must not go on applying entries up to the old one.
         self.engine().forget_committed();
-        let log = Log::open(self.engine().clone(), self.apply_tracker.terms(), &self.options.db)?;
+
+        let db = self.engine().clone();
+        let terms = self.apply_tracker.terms();
+        let options = self.options.db.clone();
+        let tasks = self.tasks.clone();
+        self.tasks.run_exclusive(move || Log::open(db, terms, &options, tasks))
+    }
+
+    /// Restarts Raft from the log and hard state on disk, as if the replica had been reopened. This
+    /// is how Raft learns of changes that were made to the log or the state without its knowledge.
+    pub(crate) fn restart_raft(&mut self, log: Log) -> Result<()> {
         let hard_state = self.hard_state.get();
         let gate = self.consensus.commit_gate().cloned();
         self.consensus =
@@ -72,6 +87,34 @@ impl Core {
         self.pipeline = Pipeline::default();
         self.apply_tracker.reset_limit(self.consensus.committed());
         Ok(())
+    }
+
+    /// Whether the replica waits for an exclusive disk task, and meanwhile only keeps time.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.tasks.is_waiting()
+    }
+
+    /// Whether Raft takes no input, because the replica waits for a task or for room in the log.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.is_waiting() || self.pipeline.is_stalled()
+    }
+
+    /// The role and the leader that may be shown to others. A sole voter wins before its term is
+    /// durable. If it led meanwhile, it could lead the same term again after a crash.
+    pub(crate) fn visible_role(&self) -> (Role, Option<ReplicaId>) {
+        let is_unsaved =
+            self.hard_state.durable().term < self.consensus.term() && self.is_waiting();
+        if self.consensus.is_leader() && is_unsaved && !canary!("raft/leads-in-unsaved-term") {
+            return (Role::Candidate, None);
+        }
+        (self.consensus.role(), self.consensus.leader())
+    }
+
+    /// A number that changes with each operation that the replica has waited for. Other tasks do not
+    /// count, because the page cache may serve them while the device hangs.
+    pub(crate) fn disk_progress(&self) -> u64 {
+        let tasks = if self.is_waiting() { self.tasks.finished() } else { 0 };
+        tasks + self.engine().log().disk_progress()
     }
 
     pub(crate) fn id(&self) -> ReplicaId {
@@ -161,9 +204,12 @@ impl Core {
     }
 
     pub(crate) fn send_message(&self, to: ReplicaId, message: Message, output: &mut Output) {
-        let cluster = self.options.cluster;
+        output.messages.push(self.envelope(to, message));
+    }
+
+    pub(crate) fn envelope(&self, to: ReplicaId, message: Message) -> Envelope {
         let history = self.history_for(to, &message);
-        output.messages.push(Envelope { from: self.id(), to, cluster, message, history });
+        Envelope { from: self.id(), to, cluster: self.options.cluster, message, history }
     }
 
     /// Returns the part of this replica's history that must accompany a message to `to`. A history

@@ -64,11 +64,16 @@ pub struct Options {
     /// be empty, and a new directory is [dormant](crate::Participation::Dormant). Default: off.
     pub starts_dormant: bool,
     /// Whether a directory whose hard state or log is too corrupt to open is renamed to
-    /// `ID.aside-N` and replaced by a dormant one. Set this only with `starts_dormant`, and only if
-    /// other nodes have the data. Default: off.
+    /// `ID.aside-N` and replaced by a dormant one, and whether one with an outdated hard state
+    /// becomes dormant. Set this only with `starts_dormant`, and only if other nodes have the
+    /// data. Default: off.
     pub replaces_unusable: bool,
-    /// Whether the group has no other replica, not even a witness. A log that has provably lost its
-    /// end is then refused and left unchanged, like that of a standalone store. Default: off.
+    /// Whether the other replicas are no majority. They could not admit this one under a new id, so
+    /// an outdated hard state is refused, and the current file can still be put back. Default: off.
+    pub is_needed_for_majority: bool,
+    /// Whether the group has no other replica, not even a witness. A log or a state that has
+    /// provably lost data is then refused, like that of a standalone store, and an outdated hard
+    /// state is repaired. Default: off.
     pub is_only_replica: bool,
     /// Whether a peer with an empty log gets a snapshot once any state is flushed, even if the
     /// leader still has the whole log. Default: off.
@@ -107,6 +112,7 @@ impl Default for Options {
             is_witness: false,
             starts_dormant: false,
             replaces_unusable: false,
+            is_needed_for_majority: false,
             is_only_replica: false,
             prefers_snapshots: false,
         }

@@ -8,7 +8,8 @@ use strandline_server::error::Error as ServerError;
 
 /// Advice for a cluster node that cannot start.
 pub(crate) const REPLACE_NODE: &str = "move the directory away, and start the node with an empty \
-    one; it then receives the data from the other nodes";
+    one; it then receives the data from the other nodes; keep the old directory, which may have \
+    writes that they lack";
 
 /// Converts an error of the server or of its settings into that of a subcommand.
 pub(crate) fn explain(error: impl Into<ServerError>) -> Error {

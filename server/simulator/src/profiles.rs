@@ -219,6 +219,7 @@ pub const ALL: &[Profile] = &[
             (Strong, &[PowerCuts, Blackouts]),
             (On, &[Kills, BrokenOperations]),
             (Off, &[Rot, StateRot, MisdirectedWrites, LostWrites, Wipes, StaleLeader]),
+            (Off, &[OutdatedFiles]),
         ],
         shape: |shape| shape.replicas = shape.replicas.max(3),
     },
@@ -377,6 +378,7 @@ pub const ALL: &[Profile] = &[
             (Strong, &[SmallLogs, BigValues]),
             (On, &[Partitions, PowerCuts]),
             (Off, &[LateWork, Rot, StateRot, MisdirectedWrites, LostWrites, Wipes, StaleLeader]),
+            (Off, &[OutdatedFiles]),
         ],
         shape: |shape| {
             shape.replicas = shape.replicas.max(3);
@@ -408,6 +410,24 @@ pub const ALL: &[Profile] = &[
             (Free, &[PowerCuts, Delay, SlowDisks, SmallLogs, Campaigns, Witnesses]),
         ],
         shape: many_writes,
+    },
+    Profile {
+        name: "outdated-files",
+        about: "single files are replaced by older copies, also in a cluster of one",
+        others: Off,
+        biases: &[
+            (Strong, &[OutdatedFiles]),
+            (On, &[Kills]),
+            (
+                Free,
+                &[PowerCuts, Partitions, Campaigns, MapChanges, SmallLogs, BigValues, Witnesses],
+            ),
+        ],
+        shape: |shape| {
+            shape.replicas = if shape.keys < 3 { 1 } else { shape.replicas.max(3) };
+            shape.think = shape.think.clamp(10_000, 30_000);
+            shape.memtable_size = shape.memtable_size.min(32 << 10);
+        },
     },
     Profile {
         name: "state",

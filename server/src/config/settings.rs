@@ -425,7 +425,7 @@ table! {
         "Election timeout, which grows to four round trips. Use the same value on all nodes.")
         .needs(Need::CLUSTER) => election_ms: u64,
     startup("stall-max-ms", Number(0, HOUR_MS), "500",
-        "Disk latency at which the leader transfers leadership. 0 disables it.")
+        "Disk latency at which the leader hands over to a clearly faster node. 0 disables it.")
         .needs(Need::CLUSTER) => stall_max_ms: u64,
     startup("memory-left-min", Bytes, "33554432",
         "Free memory below which the leader transfers leadership. 0 disables it.")

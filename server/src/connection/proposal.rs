@@ -15,6 +15,7 @@ use strandline_redis::executor::{self, OPCODE_COMMAND, OPCODE_WATCH, Stop, take_
 use strandline_redis::request::Envelope;
 use strandline_redis::resp::Args;
 use strandline_redis::slots::Closed;
+use strandline_replication::group::DELAYED_US_MAX;
 
 use super::batch::Role;
 use super::commands::blocking::{self, Wait};
@@ -35,7 +36,7 @@ use crate::proxy::{PUBLISHED, Stamp, encode_error};
 /// round that is simply too large for the remaining space would be refused for ever.
 const FULL_RETRIES_MAX: u32 = 3;
 
-/// How often the timeout of a batch starts again because it was spent behind slow work. A batch
+/// How often the timeout of an old batch starts again because it was spent behind slow work. A batch
 /// that deposes every leader would otherwise be repeated for ever.
 const EXTENSIONS_MAX: u32 = 2;
 
@@ -659,15 +660,17 @@ impl Connection {
                 _ => false,
             };
 
-            // The time behind slow work or a full link must not be missing for the election.
+            // The time that a delay has taken must not be missing for the election.
             if is_transient
                 && extensions < EXTENSIONS_MAX
                 && !canary!("server/slow-work-uses-up-retries")
                 && group
-                    .since_delayed(first_began.elapsed())
+                    .since_delayed(self.server.excused_delays(), first_began.elapsed())
                     .is_some_and(|since| since < began.elapsed())
             {
-                extensions += 1;
+                // An election on slow disks takes many attempts, and has its own limit.
+                let is_old = first_began.elapsed().as_micros() >= DELAYED_US_MAX.into();
+                extensions += u32::from(is_old);
                 began = Instant::now();
             }
 

@@ -40,6 +40,7 @@ use strandline_redis::memory::RequestMemory;
 use strandline_replication::cluster::{
     ClusterMap, DEFAULT_DATABASE, RoundTrips, Rules, election_timeout_for, group_round_trip,
 };
+use strandline_replication::group::Delay;
 use tokio::sync::Semaphore;
 
 use crate::config::{Config, ConfigError, OutputLimits};
@@ -403,8 +404,13 @@ impl Core {
             return Some(Absence::Excluded(format!("this node is fenced: {cause}")));
         }
         let is_removed = node.map().is_some_and(|map| !map.nodes.contains_key(&node.id()));
+        let advice = if node.is_redundant() {
+            "the cluster has all its committed writes, so you can stop it and delete its directory"
+        } else {
+            "keep its directory, which has not been compared with the cluster yet"
+        };
         is_removed
-            .then(|| Absence::Excluded("this node was removed from its cluster; stop it".into()))
+            .then(|| Absence::Excluded(format!("this node was removed from its cluster; {advice}")))
     }
 
     /// Starts to serve from a replica that has been opened.
@@ -714,9 +720,11 @@ impl Core {
         }
     }
 
-    /// Whether the operator has set the write timeout, which then does not follow the disks.
-    pub(crate) fn is_write_timeout_fixed(&self) -> bool {
-        self.live.write_timeout_ms.load(Ordering::Relaxed) != 0
+    /// The delays that extend the write timeout. One that the operator has set does not follow the
+    /// disks.
+    pub(crate) fn excused_delays(&self) -> &'static [Delay] {
+        let is_fixed = self.live.write_timeout_ms.load(Ordering::Relaxed) != 0;
+        if is_fixed { &[Delay::Busy, Delay::Congested] } else { &Delay::ALL }
     }
 
     /// Returns how long a script or a blocking pop waits for a leader, and then for its outcome.

@@ -50,7 +50,11 @@ impl Core {
     pub(crate) fn room_beyond(&self, need: u64) -> Option<u64> {
         let stores = self.stores();
         let reserve = stores.iter().find_map(|store| store.engine().reserve());
-        let left = reserve.map_or(Some(u64::MAX), |reserve| reserve.admit_move(need));
+        let left = reserve.map_or(Some(u64::MAX), |reserve| {
+            // This thread also answers the peers, and must not wait for the ballast.
+            let _keeps_time = strandline_disk::blocking::forbid();
+            reserve.admit_move(need)
+        });
         if left.is_none() {
             self.make_room();
         }

@@ -1,11 +1,8 @@
-//! Stops the requests that hold up an executor, and hands over a group whose executor is stuck.
+//! Stops the requests that hold up an executor, and reports an executor that is stuck.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use strandline_node::AdminCommand;
-use strandline_node::platform::clock::Instant;
 use strandline_node::platform::task;
 use strandline_redis::state::kill_switch::Cause;
 use tokio::task::JoinHandle;
@@ -15,16 +12,11 @@ use crate::core::routing::peers;
 use crate::core::stores::{Sighting, Situation};
 use crate::core::{Core, Store};
 
-/// The least time between two attempts to hand over a group.
-const HAND_OVER_INTERVAL: Duration = Duration::from_secs(5);
-
 /// Looks at all executors once in each tick. It never returns, and waits for no other thread.
 pub(super) async fn watch(core: Arc<Core>) {
-    let mut attempts = BTreeMap::new();
     let mut questions = BTreeMap::new();
     loop {
         tokio::time::sleep(TICK).await;
-        attempts.retain(|_, began: &mut Instant| began.elapsed() < HAND_OVER_INTERVAL);
         questions.retain(|_, task: &mut JoinHandle<()>| !task.is_finished());
 
         for store in core.stores() {
@@ -39,9 +31,8 @@ pub(super) async fn watch(core: Arc<Core>) {
                 questions.entry(store.id()).or_insert_with(ask);
             }
 
-            if seen.needs_hand_over(situation) && !attempts.contains_key(&store.id()) {
-                attempts.insert(store.id(), Instant::now());
-                task::spawn(hand_over(store));
+            if seen.needs_hand_over(situation) {
+                store.group().report_stuck_executor();
             }
         }
     }
@@ -75,15 +66,5 @@ fn stop(store: &Store, seen: &Sighting, cause: Cause) {
     if switch.cause().is_none() {
         tracing::warn!(group = store.id().0, ?cause, age = ?seen.age, "stopping a slow request");
         switch.stop(seen.running.request, cause);
-    }
-}
-
-async fn hand_over(store: Arc<Store>) {
-    let group = store.id().0;
-    tracing::warn!(group, "this node is transferring leadership, because its executor is stuck");
-
-    let step_down = store.group().admin(AdminCommand::StepDown);
-    if let Ok(Err(refusal)) = tokio::time::timeout(HAND_OVER_INTERVAL, step_down).await {
-        tracing::warn!(group, %refusal, "the leadership cannot be transferred");
     }
 }

@@ -11,6 +11,7 @@ use strandline_engine as engine;
 use strandline_engine::Index;
 use strandline_node as node;
 use strandline_node::{GroupHandle, Node, NodeId, Refusal, Waiter};
+use strandline_replication::group::Delay;
 
 use super::format::Reply;
 use crate::{Error, Leadership, Result};
@@ -50,8 +51,8 @@ pub(crate) trait Host: Send + Sync {
     /// Returns the leader, unless the replica has failed.
     fn leadership(&self) -> Result<Leadership>;
 
-    /// Returns the time since a slow request or a saturated link last delayed a write that has
-    /// `waited` this long. Such a delay is a sign of progress, and extends the timeout.
+    /// Returns the time since slow work, a saturated link or a slow disk last delayed a write that
+    /// has `waited` this long. Such a delay is a sign of progress, and extends the timeout.
     fn since_delayed(&self, waited: Duration) -> Option<Duration>;
     /// Returns whether an error has stopped the replica.
     fn has_stopped(&self) -> bool;
@@ -172,7 +173,7 @@ impl Host for RealHost {
     }
 
     fn since_delayed(&self, waited: Duration) -> Option<Duration> {
-        self.group.since_delayed(waited)
+        self.group.since_delayed(&Delay::ALL, waited)
     }
 
     fn has_stopped(&self) -> bool {

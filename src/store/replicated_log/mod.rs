@@ -168,8 +168,10 @@ impl ReplicatedLog {
     /// same error as one that cannot reach its leader.
     fn mention_full_disk(&self, error: Error) -> Error {
         let db = self.host().engine();
-        let is_full =
-            || db.is_ingestion_postponed() || db.reserve().is_some_and(|reserve| reserve.is_full());
+        let is_full = || {
+            db.is_ingestion_postponed()
+                || db.reserve().is_some_and(|reserve| reserve.is_full_without_waiting())
+        };
         match error {
             Error::Unavailable(reason) if is_full() => Error::Unavailable(format!(
                 "this node's disk is full, so it has fallen behind, or else {reason}"
@@ -270,6 +272,7 @@ impl From<node::Error> for Error {
             Node::Refused(refusal) => return Error::Unavailable(refusal.to_string()),
             Node::Map(error) => return Error::Unavailable(error.to_string()),
             Node::Waiting(_) => return Error::Unavailable(error.to_string()),
+            Node::Replica(Replication::Outdated { .. }) => Error::Corruption,
             Node::Diverged(_) => Error::Diverged,
             Node::WrongSecret { .. }
             | Node::WrongPeer { .. }

@@ -16,7 +16,9 @@ use std::time::Duration;
 use event_listener::Event;
 use strandline_engine as engine;
 use strandline_engine::{Index, View};
-use strandline_replication::group::{GroupTime, NodeId, Proposal, Refusal, Waiter};
+use strandline_replication::group::{
+    Delay, GroupMember, NodeId, Proposal, Refusal, Shared, Waiter,
+};
 use strandline_simulation::world::swarm::{FaultClass, Swarm};
 use strandline_simulation::world::time::{Clock, Time};
 
@@ -50,8 +52,8 @@ pub(super) enum Request {
 pub(super) struct SimulatedHost {
     process: ProcessId,
     db: engine::Engine,
+    shared: Arc<Shared>,
     clock: Mutex<Clock>,
-    time: Arc<GroupTime>,
     timeout: Duration,
     /// The end of the last stall of a write. Timeouts count from then.
     stalled_until: Mutex<Option<Time>>,
@@ -74,20 +76,20 @@ pub(super) struct SimulatedHost {
 impl SimulatedHost {
     pub(super) fn new(
         process: ProcessId,
-        db: engine::Engine,
+        member: &GroupMember,
         clock: Clock,
-        time: Arc<GroupTime>,
         timeout: Duration,
         run: Arc<Run>,
         swarm: &Swarm,
     ) -> Self {
+        let db = member.replica().engine().clone();
         let unknown = Leadership { is_leader: false, leader: None, term: 0 };
         Self {
             process,
             indexes: Mutex::new((db.applied(), db.applied())),
             db,
+            shared: Arc::clone(member.shared()),
             clock: Mutex::new(clock),
-            time,
             timeout,
             stalled_until: Mutex::default(),
             run,
@@ -186,7 +188,7 @@ impl Host for SimulatedHost {
 
     fn now_ms(&self) -> u64 {
         let steady_us = lock(&self.clock).steady_us(self.run.scheduler.time());
-        self.time.at(steady_us).unwrap_or_else(|| self.wall_ms())
+        self.shared.time().at(steady_us).unwrap_or_else(|| self.wall_ms())
     }
 
     fn submit(&self, first: u64, mut entries: Vec<Vec<u8>>, waiter: Waiter) {
@@ -245,9 +247,14 @@ impl Host for SimulatedHost {
         Ok(*lock(&self.announced))
     }
 
-    fn since_delayed(&self, _waited: Duration) -> Option<Duration> {
-        let end = (*lock(&self.stalled_until))?;
-        Some(Duration::from_micros(self.run.scheduler.time().0.saturating_sub(end.0)))
+    fn since_delayed(&self, waited: Duration) -> Option<Duration> {
+        let now = self.run.scheduler.time();
+        let steady_us = lock(&self.clock).steady_us(now);
+        let waited_us = u64::try_from(waited.as_micros()).unwrap_or(u64::MAX);
+        let delayed = self.shared.since_delayed(&Delay::ALL, waited_us, steady_us);
+
+        let stalled = lock(&self.stalled_until).map(|end| now.0.saturating_sub(end.0));
+        delayed.into_iter().chain(stalled).min().map(Duration::from_micros)
     }
 
     fn has_stopped(&self) -> bool {

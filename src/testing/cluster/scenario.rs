@@ -393,9 +393,8 @@ fn open_store(world: &mut World, id: ReplicaId) -> (Db, Arc<SimulatedHost>, Arc<
     let process = world.process(id).expect("the node runs");
     let host = Arc::new(SimulatedHost::new(
         process.program.id,
-        process.engine().clone(),
+        &process.group,
         node.clock.clone(),
-        Arc::clone(process.group.shared().time()),
         timeout,
         Arc::clone(&world.state.run),
         &world.swarm,

@@ -327,6 +327,7 @@ impl Shared {
             if let Some(budget) = self.disk.io_budget() {
                 let bytes = state.core.counters().payload_bytes;
                 budget.note_commit(bytes - std::mem::replace(&mut state.reported_bytes, bytes));
+                budget.note_operation(state.core.last_sync_time());
             }
             if let Some(hook) = self.hook.get() {
                 state.waiters.hooks += 1;

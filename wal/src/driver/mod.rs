@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use strandline_disk::pool::Job;
-use strandline_disk::{Disk, Lock, WriteQueue};
+use strandline_disk::{Disk, Lock, WriteQueue, blocking};
 
 use self::preallocation::Preallocator;
 use self::scrub_state::{ScrubCursor, ScrubState};
@@ -166,11 +166,13 @@ impl Shared {
     }
 
     pub(crate) fn lock_layout(&self) -> MutexGuard<'_, Vec<Arc<LiveSegment>>> {
+        blocking::assert_allowed("lock the layout of the log");
         lock(&self.layout)
     }
 
     /// Waits for a running step of the scrub, and keeps others from starting.
     pub(crate) fn scrub_cursor(&self) -> MutexGuard<'_, ScrubCursor> {
+        blocking::assert_allowed("wait for the scrub of the log");
         lock(&self.scrub_cursor)
     }
 

@@ -129,6 +129,17 @@ impl Reader {
     /// - [`Error::Corruption`] or [`Error::Io`] if the group is corrupt or unreadable.
     /// - [`Error::Closed`] if the log is closed and the reader would have to enter another segment.
     pub fn next_records(&mut self) -> Result<Option<Records>> {
+        self.read_next(true)
+    }
+
+    /// Like [`next_records`](Self::next_records), but also returns `None` if the group is no longer
+    /// in memory. It never waits for the disk.
+    #[doc(hidden)]
+    pub fn next_records_in_memory(&mut self) -> Result<Option<Records>> {
+        self.read_next(false)
+    }
+
+    fn read_next(&mut self, may_read_file: bool) -> Result<Option<Records>> {
         let (source, durable) = {
             let state = self.shared.lock();
             let core = &state.core;
@@ -136,6 +147,7 @@ impl Reader {
             (is_durable.then(|| self.find(core)).transpose()?, core.durable())
         };
 
+        let source = source.filter(|source| may_read_file || matches!(source, Source::Recent(_)));
         if !matches!(source, Some(Source::Sealed(_))) {
             // Release the previous segment so that it can be recycled.
             self.sealed = None;

@@ -260,17 +260,27 @@ impl Wal {
         self.shared.lock().core.segments().active().header.log_id
     }
 
-    /// Returns [`Stats::syncs`] without the cost of copying all counters.
+    /// Returns a number that rises for as long as the disk is not hung. It counts this log's syncs,
+    /// and the slow operations of other files behind which those may have to wait.
     #[doc(hidden)]
-    pub fn syncs(&self) -> u64 {
-        self.shared.lock().core.syncs()
+    pub fn disk_progress(&self) -> u64 {
+        let syncs = self.shared.lock().core.syncs();
+        syncs + self.shared.disk.slow_operations()
+    }
+
+    /// Returns whether a reader would now get the record `lsn` without reading a file.
+    #[doc(hidden)]
+    pub fn is_in_memory(&self, lsn: Lsn) -> bool {
+        let core = &self.shared.lock().core;
+        lsn > core.durable() || core.recent_group(lsn).is_some()
     }
 
     /// The counters and the current state of the log.
     pub fn stats(&self) -> Stats {
         let sync_method = Some(self.shared.disk.profile().sync_method);
         let mut stats = Stats { sync_method, ..self.shared.lock().core.stats() };
-        let is_full = self.shared.disk.reserve().is_some_and(|reserve| reserve.is_full());
+        let is_full =
+            self.shared.disk.reserve().is_some_and(|reserve| reserve.is_full_without_waiting());
         if is_full && stats.space == crate::Space::Normal {
             stats.space = crate::Space::Full;
         }

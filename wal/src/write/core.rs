@@ -108,6 +108,8 @@ pub(crate) struct Core {
     tuner: IoDepthTuner,
     commit_delay: CommitDelay,
     counters: Stats,
+    /// The time that the latest durable write has taken.
+    last_sync_time: Duration,
 }
 
 /// Construction and queries.
@@ -141,6 +143,7 @@ impl Core {
             tuner: IoDepthTuner::new(depth_max, options.depth),
             commit_delay: CommitDelay::default(),
             counters: Stats::default(),
+            last_sync_time: Duration::ZERO,
             options,
         }
     }
@@ -255,6 +258,10 @@ impl Core {
     /// Counts a new segment of `len` bytes.
     pub(crate) fn count_preallocation(&mut self, len: u64) {
         self.counters.preallocated_bytes += len;
+    }
+
+    pub(crate) fn last_sync_time(&self) -> Duration {
+        self.last_sync_time
     }
 
     pub(crate) fn syncs(&self) -> u64 {
@@ -556,6 +563,7 @@ impl Core {
         let write = self.in_flight.get_mut(id);
         let took = self.now.saturating_sub(write.submitted_at());
         self.counters.syncs += 1;
+        self.last_sync_time = took;
         self.counters.sync_micros.record(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
         if let Err(error) = &result {
             self.last_failed_write = Some((id, error.duplicate()));

@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use self::descriptors::{Descriptor, Limit, with_descriptor};
 use super::file::read_fully;
 use super::root::{Identity, Root};
+use crate::blocking;
 use crate::{Error, File, ReadRequest, Result, io_error, platform};
 
 /// A file that was opened with [`OpenMode::Immutable`](crate::OpenMode::Immutable).
@@ -93,6 +94,7 @@ fn identity_of(file: &fs::File, path: &Path) -> Result<Identity> {
 
 impl File for ImmutableFile {
     fn read_at(&self, into: &mut [u8], offset: u64) -> Result<usize> {
+        blocking::assert_allowed("read");
         read_fully(&*self.file()?, into, offset, 1)
             .map_err(|error| io_error("read", &self.path, offset, error))
     }

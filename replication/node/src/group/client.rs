@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use strandline_replication::cluster::{ChangeError, MapChange};
 use strandline_replication::group::{
-    AdminCommand, Completion, CompletionSink, Failure, NodeId, Refusal, Tag, Waiter,
+    self, AdminCommand, Completion, CompletionSink, Failure, NodeId, Refusal, Tag, Waiter,
 };
 use tokio::sync::oneshot;
 
@@ -68,7 +68,7 @@ impl GroupHandle {
 
             match confirmed {
                 Ok(()) => return Ok(()),
-                Err(refusal) => self.pause_or_fail(refusal, &mut deadline).await?,
+                Err(refusal) => self.pause_or_fail(refusal, began, &mut deadline).await?,
             }
         }
     }
@@ -86,7 +86,9 @@ impl GroupHandle {
     #[doc(hidden)]
     pub fn read_extension(&self, began: Instant, timeout: Duration) -> Option<Duration> {
         let left_max = timeout.saturating_add(READ_EXTENSION_MAX).saturating_sub(began.elapsed());
-        let left = timeout.saturating_sub(self.since_delayed(began.elapsed())?).min(left_max);
+        let left = timeout
+            .saturating_sub(self.since_delayed(&group::Delay::ALL, began.elapsed())?)
+            .min(left_max);
         (!left.is_zero()).then_some(left)
     }
 
@@ -102,7 +104,12 @@ impl GroupHandle {
     }
 
     /// Waits before a retry, or fails if the refusal is permanent or the deadline passes.
-    async fn pause_or_fail(&self, refusal: Refusal, deadline: &mut Delay) -> Result<()> {
+    async fn pause_or_fail(
+        &self,
+        refusal: Refusal,
+        began: Instant,
+        deadline: &mut Delay,
+    ) -> Result<()> {
         if !refusal.is_transient() || self.fenced().is_some() {
             return Err(self.explain(refusal));
         }
@@ -114,10 +121,11 @@ impl GroupHandle {
             return Err(Refusal::Leaving.into());
         }
         // The deadline is polled first, so that no attempt starts after it.
-        match until(&mut Delay::new(RETRY_PAUSE), &mut *deadline).await {
-            Some(()) => Err(self.explain(refusal)),
-            None => Ok(()),
+        if until(&mut Delay::new(RETRY_PAUSE), &mut *deadline).await.is_some() {
+            let left = self.read_extension(began, self.inner.request_timeout);
+            *deadline = Delay::new(left.ok_or_else(|| self.explain(refusal))?);
         }
+        Ok(())
     }
 
     /// Converts a refusal into the most helpful error. A fenced node reports why it is fenced. If
@@ -167,16 +175,18 @@ impl GroupHandle {
     /// [`NotLeader`](crate::Refusal::NotLeader) names the leader. [`Error::Unknown`] means that the
     /// transfer did not finish within the request timeout.
     pub fn transfer_leadership(&self, to: NodeId) -> Result<()> {
-        let mut deadline = Delay::new(self.inner.request_timeout);
+        let began = Instant::now();
+        let timeout = self.inner.request_timeout;
         let mut was_accepted = false;
         loop {
+            let mut deadline = Delay::new(timeout);
             let result = block_on(until(&mut deadline, self.admin(AdminCommand::Transfer(to))));
             let result = result.ok_or(Error::Unknown)?;
             // Once a transfer has started, a later refusal does not prove that it has failed.
             was_accepted |= result.is_ok();
 
-            let is_late =
-                block_on(until(&mut Delay::new(REPEAT_INTERVAL), &mut deadline)).is_some();
+            thread::sleep(REPEAT_INTERVAL);
+            let is_late = self.is_overdue(began.elapsed(), timeout);
             match result {
                 _ if was_accepted && self.status().leader == Some(to) => return Ok(()),
                 Err(refusal) if !refusal.is_transient() => return Err(refusal.into()),
@@ -190,7 +200,7 @@ impl GroupHandle {
     fn wait_until(&self, is_done: impl Fn(&ClusterStatus) -> bool) -> Result<()> {
         let began = Instant::now();
         while !self.status().cluster.is_some_and(|status| is_done(&status)) {
-            if began.elapsed() > self.inner.request_timeout {
+            if self.is_overdue(began.elapsed(), self.inner.request_timeout) {
                 return Err(ChangeError::Unknown.into());
             }
             thread::sleep(REPEAT_INTERVAL);

@@ -4,7 +4,7 @@
 //! callers ---- proposals, queries --+                       +--> transport: messages
 //! transport -- messages ------------+--> pass ---> member -+--> callers: answers, status
 //! log -------- durable moved -------+      ^                +--> apply thread: long tasks
-//! apply thread -- results ----------+    ticks
+//! workers ---- results -------------+    ticks              +--> disk worker: votes, snapshots
 //! ```
 //!
 //! The member is a state machine without threads or sockets: each *step* takes one input and
@@ -17,22 +17,24 @@
 //! | pass | thread | inputs |
 //! |---|---|---|
 //! | busy | the driver's own | the queued requests, and a tick if one is due |
-//! | brief | the thread that has the input | one short input that needs no disk access |
+//! | brief | the thread that has the input | one short input |
 //! | idle | one that all idle drivers share | heartbeats, and the ticks since the last pass |
 //!
-//! Three limits keep a pass from delaying heartbeats. It takes requests for at most one tick, each
-//! step appends a bounded number of bytes, and slow commands and large entries are applied on
-//! another thread.
+//! Four limits keep a pass from delaying heartbeats. It never waits for the disk, it takes requests
+//! for at most one tick, each step appends a bounded number of bytes, and slow commands and large
+//! entries are applied on another thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_disk::blocking;
 use strandline_replication::MemberRole;
 use strandline_replication::cluster::ControlInput;
 use strandline_replication::group::{
-    Copies, Effects, GroupId, GroupMember, Input, ModeStatus, NodeId, Now, PeerMessage, Refusal,
+    Copies, Effects, GroupId, GroupMember, Input, ModeStatus, NodeFacts, NodeId, Now, PeerMessage,
+    Refusal,
 };
 use strandline_replication::{
     ApplyTask, Body, Error, Event, Index, Outcome, Participation, Role, Status, Term,
@@ -40,8 +42,8 @@ use strandline_replication::{
 use tokio::sync::oneshot;
 
 use super::clocks::WrongClockLog;
-use super::congestion::Congestion;
-use super::health::Health;
+use super::disk_worker::DiskWorker;
+use super::problem_log::ProblemLog;
 use super::worker::{LINGER, Worker};
 use crate::group::network::Network;
 use crate::group::network::mailbox::{Mailbox, NEVER_FRESH, Query, Request, Responder};
@@ -50,7 +52,7 @@ use crate::platform::clock::{self, Instant};
 use crate::sync::lock;
 use crate::transport::link::{PIECE_LEN, ROUTINE_LEN_MAX};
 use crate::transport::{Frame, FrameKind, Peers, Stripe};
-use crate::{GroupOptions, StorageError};
+use crate::{GroupOptions, StorageError, memory};
 
 /// The unit of a replica's logical time.
 pub const TICK: Duration = Duration::from_millis(10);
@@ -70,14 +72,18 @@ const FOLLOWER_LOG_DIVISOR: u64 = 4;
 /// The most requests in one pass, so that a flooded replica still gets its ticks.
 const PASS_REQUESTS_MAX: usize = 4096;
 
+/// The interval at which a leader with a limit on free memory measures it.
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Identifies an append message: the index and term of the preceding entry, and the bytes of its
 /// entries.
 type AppendId = (Index, Term, usize);
 
-/// The workers that write the log and apply entries for a driver.
+/// The workers that write the log, apply entries and run disk tasks for a driver.
 pub(super) struct Workers {
     pub(super) commit: Vec<Worker>,
     pub(super) apply: Worker,
+    pub(super) disk: DiskWorker,
 }
 
 /// Owns one replica, and connects it to the transport, the callers and the worker threads.
@@ -102,7 +108,9 @@ pub(super) struct Driver {
     unflushed: Vec<NodeId>,
     /// Committed entries that are ready to be applied, and have not been given to a thread yet.
     task: Option<ApplyTask>,
-    health: Health,
+    problem_log: ProblemLog,
+    /// The system's free memory, and when to measure it again. It is `None` without a limit.
+    free_memory: Option<(Option<u64>, Instant)>,
     /// The last tick that found work other than heartbeats.
     busy_at: Instant,
     /// Whether [`Request::Stop`] has arrived.
@@ -121,7 +129,6 @@ pub(super) struct Driver {
     copies: BTreeMap<u64, oneshot::Sender<Option<Copies>>>,
     /// The last large append to each peer, and where it ends in the peer's queue.
     large_appends: BTreeMap<NodeId, (AppendId, usize)>,
-    congestion: Congestion,
     wrong_clocks: WrongClockLog,
     bytes_sent: u64,
     effects: Effects,
@@ -164,7 +171,8 @@ impl Driver {
             is_corked: false,
             unflushed: Vec::new(),
             task: None,
-            health: Health::new(options),
+            problem_log: ProblemLog::default(),
+            free_memory: (options.memory_free_min > 0).then(|| (None, Instant::now())),
             busy_at: Instant::now(),
             must_stop: false,
             announced: None,
@@ -174,7 +182,6 @@ impl Driver {
             responders: BTreeMap::new(),
             copies: BTreeMap::new(),
             large_appends: BTreeMap::new(),
-            congestion: Congestion::default(),
             wrong_clocks: WrongClockLog::default(),
             bytes_sent: 0,
             effects: Effects::default(),
@@ -240,8 +247,7 @@ impl Driver {
         self.requests.is_empty() && self.member.is_brief(input)
     }
 
-    /// Runs a pass for one input on a thread that must not block. It never ticks, because a tick
-    /// may use the disk.
+    /// Runs a pass for one input on a thread that must not block. It never ticks.
     pub(super) fn brief_pass(&mut self, input: Input) {
         assert!(!self.is_corked, "nothing would flush the messages of this pass");
         // Applying entries runs the application's code. Proposals and reads arrive on a client's
@@ -390,7 +396,7 @@ impl Driver {
         if own.is_some_and(|own| own.role == MemberRole::Voter) { scarce } else { share }
     }
 
-    /// Advances the replica's logical time, checks its health, and publishes its status.
+    /// Advances the replica's logical time, and publishes its status.
     fn tick(&mut self, now: Instant) {
         // Count from now, and not from when this tick was due. Leases assume that n ticks take at
         // least `n * TICK`, which catching up after a delay would break.
@@ -402,7 +408,8 @@ impl Driver {
             self.step(Input::Replica(Event::KeepFresh { age_us_max }));
         }
         self.member.set_retention_bytes_max(self.retention_share());
-        self.member.follow_round_trips(&self.network.control.round_trips());
+        let facts = self.node_facts(now);
+        self.member.report(facts);
         if let Some(leader) = self.member.followed()
             && !self.peers.is_connected(leader)
         {
@@ -413,9 +420,8 @@ impl Driver {
         // Forget the callers that have timed out. The answer to their question may never come.
         self.copies.retain(|_, responder| !responder.is_closed());
         let status = self.member.replica().status();
-        self.health.log_changes(&status);
+        self.problem_log.log_changes(&status);
         self.wrong_clocks.update(self.group, &self.member);
-        self.report_full_links(&status);
 
         let has_work = self.mailbox.has_work.swap(false, Ordering::AcqRel);
         let has_stopped = self.mailbox.has_stopped.load(Ordering::Acquire);
@@ -423,17 +429,6 @@ impl Driver {
             self.busy_at = now;
         }
 
-        self.health.report_heartbeats(now, !self.member.is_leader() || self.is_heard(&status));
-        if self.member.is_leader() {
-            if self.member.replica().engine().is_ingestion_postponed() {
-                self.health.report_disk_full();
-            }
-            let log = self.member.replica().engine().log().stats();
-            if let Some(reason) = self.health.reason_to_step_down(now, &status, &log) {
-                tracing::warn!(%reason, "this node is transferring leadership");
-                self.step_down();
-            }
-        }
         self.publish_mode();
         let current = (status.first, status.participation, has_stopped);
         *lock(&self.mailbox.status) = (Arc::new(status), self.member.nodes().clone());
@@ -447,22 +442,27 @@ impl Driver {
         }
     }
 
-    /// Whether the heartbeats of this node's failure detector can reach another member of the
-    /// group. They come from the control thread and use the first stripe, so they can stop while
-    /// Raft's heartbeats continue.
-    fn is_heard(&self, status: &Status) -> bool {
-        let mut nodes = status.peers.iter().map(|peer| NodeId::hosting(peer.id));
-        !self.network.control.is_stuck() && nodes.any(|node| self.network.peers.is_connected(node))
-    }
+    /// Collects the facts that the member needs in its present state.
+    fn node_facts(&mut self, now: Instant) -> NodeFacts {
+        let mut facts =
+            NodeFacts { round_trips: self.network.control.round_trips(), ..<_>::default() };
+        let status = lock(&self.mailbox.status).0.clone();
+        let peers = || status.peers.iter().map(|peer| NodeId::hosting(peer.id));
 
-    /// Keeps proposals from timing out while a link is saturated. `Busy` goes to the peer, and also
-    /// to this replica as if the peer had sent it, so that the proposers on both nodes wait.
-    fn report_full_links(&mut self, status: &Status) {
-        let has_forwarded = self.member.has_forwarded_proposals();
-        for peer in self.congestion.check(status, has_forwarded, &self.peers) {
-            self.send(peer, PeerMessage::Busy);
-            self.step(Input::Received(peer, PeerMessage::Busy));
+        if self.member.has_writes_in_flight() {
+            let nodes = peers().chain(self.member.followed());
+            facts.send_queues = nodes.map(|node| (node, self.peers.send_queue(node))).collect();
         }
+
+        if self.member.is_leader() {
+            // The failure detector uses the first stripe, and not that of this group.
+            facts.is_unheard = !peers().any(|node| self.network.peers.is_connected(node));
+            if self.free_memory.is_some_and(|(_, due)| now >= due) {
+                self.free_memory = Some((memory::left(), now + MEMORY_CHECK_INTERVAL));
+            }
+            facts.free_memory = self.free_memory.and_then(|(free, _)| free);
+        }
+        facts
     }
 
     /// Publishes the parts of the status that depend on the cluster map.
@@ -470,13 +470,6 @@ impl Driver {
         let status = ModeStatus { bytes_sent: self.bytes_sent, ..self.member.mode_status() };
         *lock(&self.mailbox.mode) = status;
         self.mailbox.is_leaving.store(self.member.is_leaving(), Ordering::Relaxed);
-    }
-
-    /// Transfers leadership. Unlike an operator's transfer, this keeps the preferred leader.
-    fn step_down(&mut self) {
-        if let Some(to) = self.member.successor() {
-            self.step(Input::Replica(Event::Transfer { to }));
-        }
     }
 
     /// Returns a new token, under which `responders` wait for a result of the member.
@@ -599,13 +592,16 @@ impl Driver {
         if let Some(task) = effects.apply.take() {
             assert!(self.task.replace(task).is_none(), "a replica has one task in flight");
         }
+        for task in effects.disk_tasks.drain(..) {
+            self.workers.disk.submit(task);
+        }
 
         let is_urgent = effects.messages.iter().any(|(_, message)| message.is_urgent());
         let mut unsent = Vec::new();
         for (to, message) in effects.messages.drain(..) {
             unsent.extend(self.send(to, message));
         }
-        // Send heartbeats and votes now, because a later step of this pass may wait for the disk.
+        // Send heartbeats and votes now, because the rest of this pass may take a whole tick.
         if is_urgent {
             self.flush_peers();
         }
@@ -645,8 +641,8 @@ impl Driver {
         {
             hook();
         }
-        if std::mem::take(&mut effects.is_disk_full) {
-            self.health.report_disk_full();
+        if let Some((_, reason)) = effects.transfer.take().filter(|(_, reason)| reason.is_fault()) {
+            tracing::warn!("this node is transferring leadership, because {reason}");
         }
 
         // Put the buffers back before the nested steps below, whose effects go into them.
@@ -713,6 +709,7 @@ impl Driver {
     /// and finished its proposals, or has run out of time. The cluster then need not wait for an
     /// election timeout.
     pub(super) fn shut_down(mut self) {
+        let _keeps_time = blocking::forbid();
         self.step(Input::Stop);
         self.pass(self.requests.try_recv().ok());
         while !self.member.may_close() && !self.mailbox.has_stopped.load(Ordering::Acquire) {

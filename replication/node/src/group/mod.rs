@@ -10,11 +10,11 @@
 
 pub(crate) mod client;
 mod clocks;
-mod congestion;
+mod disk_worker;
 mod driver;
-mod health;
 mod local;
 pub(crate) mod network;
+mod problem_log;
 mod replicated;
 mod runner;
 mod worker;
@@ -29,14 +29,13 @@ use strandline_disk::Disk;
 use strandline_engine::{Durability, Engine, EngineOptions, Index};
 use strandline_replication::cluster::planner::LeaderAdvice;
 use strandline_replication::group::{
-    AdminCommand, Application, Copies, GroupId, GroupMachine, GroupMember, Input, LogId,
-    LogProgress, NodeId, NodeList, Refusal, Shared, Waiter, WrongClock,
+    AdminCommand, Application, Copies, Delay, GroupId, GroupMachine, GroupMember, Input, LogId,
+    NodeId, NodeList, Refusal, Shared, Waiter, WrongClock,
 };
-use strandline_replication::{CommitPoint, Comparison, Participation, Status};
+use strandline_replication::{Participation, Status};
 use strandline_wal::Tail;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
-use tokio::sync::oneshot;
 
 use crate::platform::clock;
 use crate::sync::lock;
@@ -46,9 +45,6 @@ use network::Network;
 use replicated::Replicated;
 
 pub use driver::TICK;
-
-/// A full link or slow disks extend the timeout of a request only until it has waited this long.
-const DELAYED_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// A handle to a group. Clones refer to the same group and can be used from any thread.
 #[derive(Clone)]
@@ -253,58 +249,48 @@ impl GroupHandle {
         }
     }
 
-    /// Like [`since_congested`](Self::since_congested), but slow disks also count as a cause of
-    /// delay, during the first 30 s of a request.
+    /// Reports that the request in the executor cannot be stopped, so that a leader hands over. Repeat
+    /// the call for as long as that holds.
+    pub fn report_stuck_executor(&self) {
+        self.inner.shared.report_stuck_executor();
+    }
+
+    /// Returns the time since the last of `delays` that excuses a request which has `waited` this
+    /// long, or `None` if there was none. The request's timeout counts from then.
     #[doc(hidden)]
-    pub fn since_delayed(&self, waited: Duration) -> Option<Duration> {
+    pub fn since_delayed(&self, delays: &[Delay], waited: Duration) -> Option<Duration> {
         let Inner { db, shared, .. } = &*self.inner;
-        let now_us = clock::steady_us();
-
-        // A local group has no ticks, so its waiting proposers watch the disk.
-        if self.local().is_some() {
-            let durable = db.durable();
-            let last = Index(db.log().last().0);
-            let syncs = db.log().syncs();
-            let log = LogProgress { last, durable, committed: durable, syncs, has_leader: true };
-            shared.observe_syncs(log, now_us);
-        }
-
-        let slow_sync_us = shared.slow_sync_us().filter(|_| waited < DELAYED_WAIT_MAX);
-        let since_slow = slow_sync_us.map(|us| Duration::from_micros(now_us.saturating_sub(us)));
-        self.since_congested(waited).into_iter().chain(since_slow).min()
-    }
-
-    /// Like [`since_busy`](Self::since_busy), but a saturated link to a peer also counts as a cause
-    /// of delay. `waited` is how long the request has waited so far. The link counts only during
-    /// the first 30 s, so that other traffic cannot keep a request waiting for a hung disk.
-    #[doc(hidden)]
-    pub fn since_congested(&self, waited: Duration) -> Option<Duration> {
-        let congested_us = self.inner.shared.congested_us();
-        let since_congested = (congested_us > 0 && waited < DELAYED_WAIT_MAX)
-            .then(|| Duration::from_micros(clock::steady_us().saturating_sub(congested_us)));
-        self.since_busy().into_iter().chain(since_congested).min()
-    }
-
-    /// How long ago the group was last known to be occupied by a slow request, such as a script or
-    /// a large write, or `None` if it never was. Other proposals wait behind such a request, so a
-    /// caller should not time out while the result is small.
-    #[doc(hidden)]
-    pub fn since_busy(&self) -> Option<Duration> {
-        let shared = &self.inner.shared;
         let now_us = clock::steady_us();
         if let Some(execution) = shared.execution() {
             execution.check_busy(now_us);
+        }
 
-            // A local group has no ticks, so it refuses the proposals behind a stuck batch of its
-            // executor here. A replicated group does that in its ticks, and must not do it here:
-            // refusing calls the completion sinks, and its caller may hold the lock of one.
-            if self.local().is_some() {
+        // A local group has no ticks, so its waiting proposers do their work. A replicated group
+        // must not refuse here: that calls the sinks, and the caller may hold the lock of one.
+        if self.local().is_some() {
+            shared.observe_disk(db, now_us);
+            if let Some(execution) = shared.execution() {
                 execution.refuse_if_stuck(now_us);
             }
         }
 
-        let busy_us = Some(shared.busy_us()).filter(|busy_us| *busy_us > 0)?;
-        Some(Duration::from_micros(now_us.saturating_sub(busy_us)))
+        let waited_us = u64::try_from(waited.as_micros()).unwrap_or(u64::MAX);
+        shared.since_delayed(delays, waited_us, now_us).map(Duration::from_micros)
+    }
+
+    /// Whether a change of the leader or the members, which began `waited` ago, has taken longer than
+    /// `timeout`. While a disk is slow, that time does not run.
+    #[doc(hidden)]
+    pub fn is_overdue(&self, waited: Duration, timeout: Duration) -> bool {
+        let since = self.since_delayed(&[Delay::SlowDisk], waited);
+        waited >= timeout && since.is_none_or(|since| since >= timeout)
+    }
+
+    /// How long ago the group was last known to be occupied by a slow request, such as a script or
+    /// a large write, or `None` if it never was.
+    #[doc(hidden)]
+    pub fn since_busy(&self) -> Option<Duration> {
+        self.since_delayed(&[Delay::Busy], Duration::ZERO)
     }
 
     /// Blocks until the log is on this node's disk up to `index`. In a local group, those entries
@@ -534,11 +520,6 @@ impl GroupHandle {
             Kind::Local(local) => Some(&**local),
             Kind::Replicated(_) => None,
         }
-    }
-
-    /// Starts a [comparison](strandline_replication::RaftReplica::compare) on the replica's thread.
-    pub(crate) fn compare(&self, point: CommitPoint) -> Option<oneshot::Receiver<Comparison>> {
-        self.replicated()?.compare(point)
     }
 
     fn replicated(&self) -> Option<&Replicated> {

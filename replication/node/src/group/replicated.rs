@@ -23,11 +23,12 @@ use strandline_replication::group::{
     AdminCommand, Copies, Execution, Failure, GroupMember, GroupTime, Input, LogId, Proposal,
     Refusal, Round, Waiter,
 };
-use strandline_replication::{ApplyTask, CommitPoint, Comparison};
+use strandline_replication::{ApplyTask, Event};
 use thread_local::ThreadLocal;
 use tokio::sync::{Notify, oneshot};
 
 use super::ClusterStatus;
+use super::disk_worker::DiskWorker;
 use super::driver::{Driver, Workers};
 use super::runner::Runner;
 use super::worker::{ExecutorThread, LINGER, Worker, run_round};
@@ -242,11 +243,6 @@ impl Replicated {
         until(&mut deadline, answer).await?.ok()?
     }
 
-    pub(super) fn compare(&self, point: CommitPoint) -> Option<oneshot::Receiver<Comparison>> {
-        let (responder, answer) = oneshot::channel();
-        self.mailbox.query(Query::Compare(point, responder)).ok().map(|()| answer)
-    }
-
     pub(super) async fn admin(&self, command: AdminCommand) -> std::result::Result<(), Refusal> {
         let (responder, answer) = oneshot::channel();
         self.mailbox.query(Query::Admin(command, responder))?;
@@ -310,7 +306,8 @@ impl Replicated {
         // The driver's leadership transfer needs the workers, the peers' messages and the log, so
         // they stop only after the driver has ended.
         let _ = driver_ended.recv();
-        let mut results = vec![self.mailbox.runner.stop(), workers.apply.stop()];
+        let mut results =
+            vec![self.mailbox.runner.stop(), workers.apply.stop(), workers.disk.stop()];
         results.extend(executor.as_ref().map(ExecutorThread::close));
         network.mailboxes.detach(&self.mailbox);
         drop(network);
@@ -325,7 +322,7 @@ impl Replicated {
     }
 }
 
-/// Creates the commit workers and the apply worker. A simulation has no commit workers, because it
+/// Creates the workers of a driver. A simulation has no commit workers, because it
 /// drives the log itself.
 fn start_workers(
     db: &Engine,
@@ -343,13 +340,16 @@ fn start_workers(
     let count = if disk::has_store_threads() { COMMIT_THREADS } else { 0 };
     let commit = (0..count).map(|_| start_commit(db.clone())).collect::<Result<_>>()?;
 
+    let owner = mailbox.clone();
+    let disk = DiskWorker::new(move |done| owner.step(Input::Replica(Event::DiskDone(done))))?;
+
     let mailbox = mailbox.clone();
     let apply = Worker::dedicated("apply", move || {
         while let Ok(task) = tasks.recv_timeout(LINGER) {
             mailbox.step_here(Input::Applied(task.run()));
         }
     })?;
-    Ok(Workers { commit, apply })
+    Ok(Workers { commit, apply, disk })
 }
 
 /// Passes a *round*, the result of one batch of executed requests, to the replica for appending.

@@ -1,6 +1,6 @@
 //! Decides which thread runs a [`Driver`]. A driver steps one replica. It works in *passes*, each
-//! of which handles a batch of inputs. An input is *brief* if it is short and never waits for the
-//! disk.
+//! of which handles a batch of inputs. An input is *brief* if it takes little time.
+//! No pass waits for the disk.
 //!
 //! A driver is *busy* while it has a thread of its own. After [`LINGER`](super::worker::LINGER)
 //! with nothing but heartbeats, it becomes *idle* and gives that thread up. Any other request makes
@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use strandline_disk::blocking;
 use strandline_disk::pool::{JobClass, Next};
 use strandline_replication::group::Input;
 
@@ -63,6 +64,7 @@ impl DriverGuard<'_> {
     /// callers, and leaves this thread to its other work.
     pub(super) fn run<T>(&mut self, run: impl FnOnce(&mut Driver) -> T) -> Option<T> {
         let mut driver = self.driver.take()?;
+        let _keeps_time = blocking::forbid();
         let Ok((driver, result)) = catch_unwind(AssertUnwindSafe(move || {
             let result = run(&mut driver);
             (driver, result)
@@ -90,7 +92,7 @@ impl Slot {
     }
 
     fn idle_pass(&self) -> Next {
-        // The driver's own thread may be waiting for the disk, which the shared thread must not do.
+        // The driver's own thread may be in a long pass, for which the shared thread must not wait.
         let Some(mut guard) = self.try_lock() else { return Next::After(until_idle_pass()) };
         if self.is_busy() {
             return Next::WhenWoken;

@@ -279,8 +279,8 @@ fn invite(node: &Node, address: &str) -> std::result::Result<String, Setback> {
             _ => Setback::Busy(format!("it has not joined yet: {}", from.label())),
         }),
         _ => Err(Setback::Refused(format!(
-            "it belongs to another cluster, and clusters are never merged; to discard its data, \
-             restart it with an empty directory (node {})",
+            "it belongs to another cluster, and clusters are never merged; to add it without its data, \
+             restart it with an empty directory, and keep the old one (node {})",
             from.entry.name
         ))),
     }

@@ -1,4 +1,5 @@
-//! Compares a replica that has left its group with that group, before its directory is deleted.
+//! Compares a replica that has left its group with that group, before its directory is deleted
+//! or an operator is told that it may be.
 //!
 //! If a node is rolled back to an old copy of its disk, a group can elect a leader that lacks
 //! committed entries. The group then has *two histories*. A replica that still has those entries
@@ -6,28 +7,34 @@
 //! group may have replaced it, and deleting it would destroy the only copy of acknowledged writes.
 //!
 //! 1. The node reads the replica's *commit point*, the last entry that it knew to be committed.
-//! 2. It asks the group's members in turn whether they have that entry.
+//! 2. It calls the group's members in turn, and asks whether they have that entry.
 //! 3. If one has it, the entry is *covered*, and the directory may be deleted.
-//! 4. If one has a different entry there, the node stops serving and keeps its files.
+//! 4. If one has a different entry there, the node stops serving and keeps its files. It goes on
+//!    asking all members, which report the conflict for as long as it does.
 //! 5. If none can tell, the node asks again after a pause.
 //!
-//! The `host` thread calls `is_covered` before it deletes a replica, and `poll` to collect the
-//! answers. `serve` is the side of the member that is asked.
+//! The `host` thread calls `is_covered` for each replica that it has closed, and `poll` to collect
+//! the answers. An `upkeep` task does the same for those that the application has opened itself.
+//! `Calls::compare` is the side of the member that is asked.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Weak;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use strandline_replication::cluster::GroupPlan;
+use strandline_replication::cluster::ClusterMap;
+use strandline_replication::cluster::joining::{Purpose, Verdict};
 use strandline_replication::group::{GroupId, NodeId};
-use strandline_replication::{CommitPoint, Comparison, Conflict, Index};
+use strandline_replication::{CommitPoint, Comparison};
 use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::time::sleep;
 
-use super::{Inner, Node};
-use crate::group::network::services::service;
+use super::Node;
+use crate::introduction::LOOK_TIMEOUT;
 
 /// The pause after no member could answer.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The pause between the calls that remind the members of a conflict.
+const REMINDER_PAUSE: Duration = Duration::from_secs(1);
 
 /// The number of attempts after which a comparison without a result is reported: at least 30 s.
 const ATTEMPTS_BEFORE_WARNING: u32 = 150;
@@ -35,43 +42,31 @@ const ATTEMPTS_BEFORE_WARNING: u32 = 150;
 /// The first member that could tell, and its answer.
 type Answer = Option<(NodeId, Comparison)>;
 
-/// Answers a request to [`service::HISTORY`].
-pub(super) async fn serve(node: Weak<Inner>, request: Vec<u8>) -> Result<Vec<u8>, String> {
-    let (group, point): (u64, CommitPoint) =
-        postcard::from_bytes(&request).map_err(|error| error.to_string())?;
-    let replica = Node::upgrade(&node).and_then(|node| node.hosted(GroupId(group)));
-
-    let comparison = match replica.and_then(|replica| replica.compare(point)) {
-        Some(answer) => answer.await.unwrap_or(Comparison::Unknown),
-        None => Comparison::Unknown,
-    };
-    postcard::to_stdvec(&comparison).map_err(|error| error.to_string())
-}
-
 /// The comparisons of this node's departed replicas.
 #[derive(Default)]
 pub(super) struct Comparisons {
     pending: BTreeMap<GroupId, (CommitPoint, oneshot::Receiver<Answer>)>,
-    /// The entries that their groups have confirmed, each with its index and its term's mark. The
-    /// *mark* is a random number from the term's leader, which tells two leaders of one term apart.
-    covered: BTreeSet<(GroupId, u64, u64)>,
+    /// For each group, the last entry that it has confirmed.
+    covered: BTreeMap<GroupId, CommitPoint>,
     /// For each group, the number of attempts that have had no result.
     attempts: BTreeMap<GroupId, u32>,
 }
 
 impl Comparisons {
-    /// Returns whether the group has confirmed `point`, and otherwise starts to ask it.
+    /// Returns whether the group has confirmed `point` or has been dropped, and otherwise starts to
+    /// ask it. A replica without a commit point has nothing to confirm.
     pub(super) fn is_covered(
         &mut self,
         node: &Node,
+        map: &ClusterMap,
         group: GroupId,
-        plan: &GroupPlan,
-        point: CommitPoint,
+        point: Option<CommitPoint>,
     ) -> bool {
-        if self.covered.remove(&(group, point.index, point.mark)) {
+        let Some(point) = point.filter(|_| map.groups.contains_key(&group)) else { return true };
+        if self.covered.get(&group) == Some(&point) {
             return true;
         }
-        self.pending.entry(group).or_insert_with(|| (point, ask(node, group, plan, point)));
+        self.pending.entry(group).or_insert_with(|| (point, ask(node, map, group, point)));
         false
     }
 
@@ -83,17 +78,16 @@ impl Comparisons {
             match answer.try_recv() {
                 Err(TryRecvError::Empty) => return true,
                 Ok(Some((_, Comparison::Covered))) => {
-                    self.covered.insert((*group, point.index, point.mark));
+                    tracing::info!(
+                        group = group.0,
+                        "the group has all committed writes of this node's removed replica"
+                    );
+                    self.covered.insert(*group, *point);
                     self.attempts.remove(group);
                 }
                 Ok(Some((peer, Comparison::Differs(term)))) => {
-                    node.inner.network.control.fence_diverged(Conflict {
-                        group: *group,
-                        index: Index(point.index),
-                        own: (node.id(), point.term),
-                        other: (peer, term),
-                        committed: Index(point.index),
-                    });
+                    let conflict = point.conflict(*group, node.id(), (peer, term));
+                    node.inner.network.control.fence_diverged(conflict);
                 }
 
                 // The group may be down, or belong to another history that is still shorter.
@@ -119,28 +113,45 @@ impl Comparisons {
 /// Asks one member after another. The task does not hold the node, which may close meanwhile.
 fn ask(
     node: &Node,
+    map: &ClusterMap,
     group: GroupId,
-    plan: &GroupPlan,
     point: CommitPoint,
 ) -> oneshot::Receiver<Answer> {
-    let network = &node.inner.network;
-    let liveness = network.control.liveness();
-    let body = postcard::to_stdvec(&(group.0, point)).expect("a vector can grow");
-
-    let members = plan.replicas.iter().map(|placement| placement.node());
-    let requests: Vec<_> = members
-        .filter(|peer| !liveness.suspected.contains(peer))
-        .map(|peer| (peer, network.services.request(peer, service::HISTORY, body.clone())))
+    let calls = node.inner.network.calls.clone();
+    let purpose = Purpose::Compare { cluster: map.cluster, node: node.id(), group: group.0, point };
+    let members = map.groups[&group].replicas.iter().map(|placement| placement.node());
+    let mut members: Vec<_> = members
+        .filter_map(|peer| Some((peer, map.nodes.get(&peer)?.peer_address.clone())))
         .collect();
 
-    node.run(async move {
-        for (peer, request) in requests {
-            let answer = request.await.ok().and_then(|bytes| postcard::from_bytes(&bytes).ok());
-            if let Some(answer @ (Comparison::Covered | Comparison::Differs(_))) = answer {
-                return Some((peer, answer));
+    // Suspected members are asked too, because a removed node hears from none.
+    let liveness = node.liveness();
+    members.sort_by_key(|(peer, _)| liveness.suspected.contains(peer));
+
+    let (sender, result) = oneshot::channel();
+    node.spawn(async move {
+        let call = |address| calls.call(address, purpose.clone(), LOOK_TIMEOUT);
+        let mut found = None;
+        for (peer, address) in &members {
+            if let Ok(Verdict::Compared(comparison)) = call(address).await.map(|one| one.verdict)
+                && comparison != Comparison::Unknown
+            {
+                found = Some((*peer, comparison));
+                break;
             }
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
-        None
-    })
+        if found.is_none() {
+            sleep(RETRY_PAUSE).await;
+        }
+        let _ = sender.send(found);
+
+        // This ends with the node.
+        if let Some((_, Comparison::Differs(_))) = found {
+            for (_, address) in members.iter().cycle() {
+                let _ = call(address).await;
+                sleep(REMINDER_PAUSE).await;
+            }
+        }
+    });
+    result
 }

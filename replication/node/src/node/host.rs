@@ -12,7 +12,8 @@
 //!
 //! The map lists a removed replica until the group's leader has confirmed that it is out of Raft's
 //! membership, so no quorum can still count on a directory that is deleted. A node that is leaving
-//! the cluster keeps its files, which the operator discards with the node.
+//! the cluster keeps its files. It compares them all the same, so that the operator can be told
+//! whether they may be discarded with the node.
 //!
 //! `Node::host_groups` starts the thread. A replica is *fenced* if the map no longer lists its
 //! replica id, even though the map may want another replica of the group on this node.
@@ -20,6 +21,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -28,7 +30,7 @@ use strandline_engine::MemoryBudget;
 use strandline_replication::cluster::ClusterMap;
 use strandline_replication::group::{Application, GroupId};
 use strandline_replication::{
-    Participation, ReplicaId, set_aside, stored_commit_point, stored_replica,
+    Participation, ReplicaId, has_lost_commit_point, set_aside, stored_commit_point, stored_replica,
 };
 
 use super::histories::Comparisons;
@@ -267,6 +269,7 @@ impl Host {
         stored.extend(listed.unwrap_or_default());
 
         let is_staying = map.nodes.get(&node.id()).is_some_and(|own| !own.is_draining);
+        let mut unconfirmed = stored.len();
         for id in stored.into_iter().filter(|id| !map.hosts(*id, node.id())) {
             // A directory without a readable identity is left for the operator to examine.
             // The error may be temporary, though, so the identity is read again later.
@@ -283,12 +286,13 @@ impl Host {
             if let Some(mut replica) = self.replicas.remove(&id) {
                 replica.close(node, id);
             }
-            if !is_staying || node.hosted(id).is_some() {
+            if node.hosted(id).is_some() {
                 continue;
             }
 
             match self.is_redundant(node, map, id) {
-                Ok(true) => has_succeeded &= delete(node, map, id),
+                Ok(true) if is_staying => has_succeeded &= delete(node, map, id),
+                Ok(true) => unconfirmed -= 1,
                 Ok(false) => {}
                 Err(error) => {
                     tracing::warn!(
@@ -301,6 +305,9 @@ impl Host {
             }
         }
 
+        if has_succeeded && !is_staying && unconfirmed == 0 && !has_set_aside(node) {
+            node.inner.redundant_in.store(map.version, Ordering::Relaxed);
+        }
         if let Err(error) = finish_deletions(node.dir()) {
             tracing::warn!(%error, "cannot delete the files of a removed replica");
             return false;
@@ -311,11 +318,19 @@ impl Host {
     /// Whether this node's closed replica can be deleted without losing a write. That is so if the
     /// group has the last entry that the replica knew to be committed, or has been dropped.
     fn is_redundant(&mut self, node: &Node, map: &ClusterMap, id: GroupId) -> Result<bool> {
-        let point = stored_commit_point(&*disk(node)?, node.dir(), id)?;
-        let is_covered = |(plan, point)| self.comparisons.is_covered(node, id, plan, point);
+        let disk = disk(node)?;
+        if map.groups.contains_key(&id) && has_lost_commit_point(&*disk, node.dir(), id)? {
+            tracing::warn!(
+                group = id.0,
+                "a removed replica is kept, because it cannot be compared with its group: its file \
+                 commit-point is missing or corrupt"
+            );
+            return Ok(false);
+        }
+        let point = stored_commit_point(&*disk, node.dir(), id)?;
 
         // The replica may have found a conflict itself while it was being closed.
-        Ok(map.groups.get(&id).zip(point).is_none_or(is_covered) && node.fenced().is_none())
+        Ok(self.comparisons.is_covered(node, map, id, point) && node.fenced().is_none())
     }
 }
 
@@ -330,6 +345,15 @@ pub(super) fn stored_groups(node: &Node) -> Result<Vec<GroupId>> {
     let listed =
         disk::open_plain(node.dir()).and_then(|disk| disk::stored_groups(&*disk, node.dir()));
     listed.map_err(|error| Error::Storage(error.into()))
+}
+
+/// Whether the node may have directories named `ID.aside-N`, which are never compared.
+fn has_set_aside(node: &Node) -> bool {
+    let groups = GroupId::parent_dir(node.dir());
+    match disk::open_plain(node.dir()).and_then(|disk| disk.list(&groups)) {
+        Ok(names) => names.iter().any(|name| name.contains(".aside-")),
+        Err(error) => !error.is_not_found(),
+    }
 }
 
 /// The cluster and the replica to which a group's directory belongs.

@@ -5,6 +5,7 @@
 //! | `report` | Records new addresses in the map, and sends the map's version and the committed log indexes to the peers. Closes the groups once the node is fenced. |
 //! | `save_positions` | Saves those reports of the peers, which later reveal a peer whose disk was rolled back. |
 //! | `sync_commit_points` | Syncs the files in which the replicas record their last committed entry. |
+//! | `compare_removed` | Compares the open replicas that have been removed with their groups. |
 //! | `call_listed_nodes` | Contacts the addresses in the setting `join` that are not in the map. |
 //!
 //! `Node::start` spawns them on the `services` thread. The versions and indexes in a report are
@@ -18,9 +19,10 @@ use std::time::Duration;
 
 use strandline_replication::cluster::joining::{Position, Purpose};
 use strandline_replication::cluster::{ClusterMap, ControlInput, MapChange};
-use strandline_replication::sync_commit_point;
+use strandline_replication::{stored_commit_point, sync_commit_point};
 use tokio::time::{sleep, timeout};
 
+use super::histories::Comparisons;
 use super::{Inner, Node};
 use crate::group::network::positions;
 use crate::group::network::services::service;
@@ -77,6 +79,7 @@ pub(super) fn start(node: &Node) -> Upkeep {
     node.spawn(report(access.clone()));
     node.spawn(save_positions(access.clone()));
     node.spawn(sync_commit_points(access.clone()));
+    node.spawn(compare_removed(access.clone()));
     node.spawn(call_listed_nodes(access.clone()));
     Upkeep(access)
 }
@@ -195,6 +198,30 @@ fn sync_groups(dir: &Path, groups: &[GroupId]) {
         if let Err(error) = sync_commit_point(&*disk, dir, *group) {
             tracing::debug!(group = group.0, %error, "cannot sync the commit point");
         }
+    }
+}
+
+/// Fences the node if a replica that has been removed, but is still open, holds another history.
+/// The `host` thread closes its replicas and compares them itself, but the library has none.
+async fn compare_removed(access: Access) {
+    let removed = |node: &Node| {
+        let groups = node.groups();
+        let removed = groups.iter().filter(|(_, group)| group.is_removed());
+        Some((node.dir().to_owned(), removed.map(|(id, _)| *id).collect::<Vec<_>>()))
+    };
+
+    let mut comparisons = Comparisons::default();
+    while let Some((dir, groups)) = access.with(removed) {
+        for group in groups {
+            let dir = dir.clone();
+            let read = move || stored_commit_point(&*disk::open_plain(&dir)?, &dir, group);
+            let Ok(Ok(point)) = task::spawn_blocking(read).await else { continue };
+            access.with(|node| {
+                comparisons.poll(node);
+                Some(comparisons.is_covered(node, &*node.map()?, group, point))
+            });
+        }
+        sleep(REPORT_INTERVAL).await;
     }
 }
 

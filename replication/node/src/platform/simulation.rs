@@ -65,6 +65,8 @@ pub trait Simulation: Sync {
 
     /// The machine's disk.
     fn disk(&self) -> Arc<dyn Disk>;
+    /// Calls `work`, and then waits for as long as its operations on the disk would have taken.
+    fn wait_for_disk(&self, work: &mut dyn FnMut());
     /// Deletes a directory with its contents.
     fn remove_dir_all(&self, dir: &Path) -> strandline_disk::Result<()>;
     /// Does the background work of a store that has no threads, until it closes.

@@ -319,6 +319,10 @@ impl Peers {
         self.with_queue(to, |outgoing| outgoing.is_sending(end))
     }
 
+    pub(crate) fn send_queue(&self, to: NodeId) -> strandline_replication::group::SendQueue {
+        self.with_queue(to, Outgoing::send_queue)
+    }
+
     /// A misconfiguration that keeps this node from connecting to a peer, if there is one.
     pub(crate) fn fault(&self) -> Option<crate::Error> {
         self.shared.queues().keys().find_map(|(peer, _)| self.shared.failures.fault(*peer))

@@ -78,6 +78,7 @@ impl<S: Scenario> World<S> {
         let node = self.node(id);
         node.process = Some(process);
         node.has_existed = true;
+        node.spare_disk = None;
         node.health.refusals = 0;
         if is_corrupt && !node.health.is_corrupt {
             // No corruption was injected, so only repeated read errors can explain this. The leader
@@ -135,6 +136,11 @@ impl<S: Scenario> World<S> {
         let hit_fault = node.faults() > 0;
         node.crash(Fault::Kill);
 
+        if let Some(spare) = node.spare_disk.take() {
+            node.disk = spare;
+            self.start_after(id, delay);
+            return Ok(());
+        }
         if node.health.is_corrupt && may_report_corruption(error) && !hit_fault {
             // A corrupt table or manifest must not prevent opening. The replica should open without
             // its state, and wait for a snapshot from the leader.
@@ -312,7 +318,7 @@ impl<S: Scenario> World<S> {
 
 /// Returns true if the error can be the replica's response to a corrupt or foreign disk.
 fn may_report_corruption(error: &Error) -> bool {
-    matches!(error, Error::Identity { .. } | Error::Corruption { .. })
+    matches!(error, Error::Identity { .. } | Error::Corruption { .. } | Error::Outdated { .. })
         || matches!(error, Error::Wal(_) | Error::Engine(_))
 }
 

@@ -15,7 +15,7 @@
 //! | [`node`] | a disk, a clock and the process of one replica |
 //! | [`options`] | the settings of a replica |
 //! | `replicas` | delivers inputs to replicas, and handles their effects |
-//! | `threads` | stands in for the threads that apply entries, execute requests and compact |
+//! | `threads` | stands in for the threads that use the disk, apply entries, execute requests and compact |
 //! | `lifecycle` | starts and crashes replicas, and judges their errors |
 //! | `handover` | stops a replica in planned work, and checks how it leaves |
 //! | `broadcasts` | checks that a missed broadcast is noticed |
@@ -39,9 +39,8 @@ use std::sync::Arc;
 
 use strandline_disk::Disk;
 use strandline_disk::simulated::Random;
-use strandline_replication::group::{
-    Application, Completion, Effects, GroupId, Input, NodeId, PeerMessage,
-};
+use strandline_replication::cluster::RoundTrips;
+use strandline_replication::group::{Application, Completion, Effects, GroupId, Input, NodeId};
 use strandline_replication::{Conflict, Options, ReplicaId};
 
 use self::broadcasts::Outstanding;
@@ -134,6 +133,11 @@ pub trait Scenario: Sized {
     /// A host has crashed, or a partition that [`World::strike_at`] has chosen begins.
     fn struck(_: &mut World<Self>, _description: fmt::Arguments<'_>) {}
 
+    /// Returns the round trips that the node has measured.
+    fn round_trips(_: &World<Self>, _: Self::Address) -> RoundTrips {
+        RoundTrips::new()
+    }
+
     /// The replica has handled a tick.
     fn ticked(_: &mut World<Self>, _: Self::Address) -> CheckResult {
         Ok(())
@@ -212,14 +216,16 @@ pub enum ProcessEvent<E> {
     Work,
     /// This durable write completes.
     WriteCompletes(u64),
-    /// A message leaves after the sync that it had to wait for.
-    MessageDeparts(ReplicaId, Box<PeerMessage>),
     /// The transport reports that it could not send this forwarded proposal.
     ForwardNotSent(u64),
     /// The apply thread runs its task.
     ApplyRuns,
     /// The result of an apply task reaches the replica.
     ApplyReports,
+    /// The disk thread runs its oldest task.
+    DiskRuns,
+    /// The result of that task reaches the replica.
+    DiskReports,
 }
 
 impl<A, E> From<E> for DriverEvent<A, E> {
@@ -338,7 +344,7 @@ impl<S: Scenario> World<S> {
             }
             // In a real node these happen on other threads, so a busy process does not delay them.
             DriverEvent::Process {
-                event: ProcessEvent::MessageDeparts(..) | ProcessEvent::ApplyRuns,
+                event: ProcessEvent::ApplyRuns | ProcessEvent::DiskRuns,
                 ..
             } => return self.perform(event),
             DriverEvent::Request { to: id, .. } | DriverEvent::Process { id, .. } => (*id, None),
@@ -398,10 +404,11 @@ impl<S: Scenario> World<S> {
 
             ProcessEvent::Work => self.do_background_work(id),
             ProcessEvent::WriteCompletes(write) => self.on_write_complete(id, write),
-            ProcessEvent::MessageDeparts(to, message) => self.send_message(id, to, &message),
             ProcessEvent::ForwardNotSent(forward) => self.step(id, Input::NotSent(forward)),
             ProcessEvent::ApplyRuns => self.run_apply(id),
             ProcessEvent::ApplyReports => self.report_apply(id),
+            ProcessEvent::DiskRuns => self.run_disk_task(id),
+            ProcessEvent::DiskReports => self.report_disk_task(id),
         }
     }
 

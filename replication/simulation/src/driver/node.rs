@@ -5,13 +5,13 @@
 //! data survives. Each restart begins a new process *lifetime*. A replica may refuse to open on a
 //! corrupt disk. The node is then *lost* until its disk is replaced.
 //!
-//! A process handles one event at a time. While it is busy, paused or blocked in an fsync outside
-//! the WAL, its events queue up until [`Node::ready_at`].
+//! A process handles one event at a time. While it is busy or paused, its events queue up until
+//! [`Node::ready_at`].
 //!
 //! A *pass* is a batch of inputs to the replica. It ends with a tick or with `Input::Flush`, which
 //! releases the proposals and replies of the batch and has nothing to do with memtables.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use strandline_disk::canary;
@@ -22,7 +22,7 @@ use strandline_replication::group::{
 };
 use strandline_replication::{Error, RaftReplica, ReplicaId, Result, Status};
 
-use super::threads::ApplyThread;
+use super::threads::{ApplyThread, DiskThread};
 use super::{Address, Queued, Scenario};
 use crate::world::swarm::Swarm;
 use crate::world::time::{Clock, Time};
@@ -77,6 +77,8 @@ pub struct Node<S: Scenario> {
     pub id: ReplicaId,
     /// The machine's disk.
     pub disk: Arc<SimulatedDisk>,
+    /// An undamaged copy of the disk, which the operator puts back if the next start is refused.
+    pub spare_disk: Option<Arc<SimulatedDisk>>,
     /// The faults that have affected the disk.
     pub health: Health,
     /// The replica process.
@@ -128,6 +130,9 @@ pub struct Process<S: Scenario> {
     pub(super) inbox: VecDeque<Queued<S>>,
     /// The delayed apply task or its result.
     pub(super) apply_thread: ApplyThread,
+    pub(super) disk_thread: DiskThread,
+    /// For each peer, the number of messages that have arrived, and when each later one will.
+    pub(super) links: BTreeMap<NodeId, (usize, VecDeque<Time>)>,
     /// The executor's rounds that have run, but whose results have not reached the replica.
     pub(super) rounds: VecDeque<Round>,
     /// The completed proposals that the simulator has not read yet.
@@ -149,6 +154,8 @@ impl<S: Scenario> Process<S> {
             stopping_since_us: None,
             inbox: VecDeque::new(),
             apply_thread: ApplyThread::Idle,
+            disk_thread: DiskThread::default(),
+            links: BTreeMap::new(),
             rounds: VecDeque::new(),
             completions: Arc::default(),
             scheduled: BTreeSet::new(),
@@ -178,6 +185,7 @@ impl<S: Scenario> Node<S> {
         Self {
             id: id.host(),
             disk,
+            spare_disk: None,
             health: Health::default(),
             process: None,
             lifetime: 0,
@@ -289,6 +297,11 @@ impl<S: Scenario> Node<S> {
         knows && self.health.is_corrupt && !self.disk.is_down()
     }
 
+    /// Returns true if an operation of this process may have failed.
+    pub fn has_seen_disk_errors(&self) -> bool {
+        self.health.was_full || self.faults() > 0
+    }
+
     /// Fills the disk, or frees it again.
     pub fn set_full(&mut self, is_full: bool) {
         self.disk.set_full(is_full);
@@ -316,7 +329,7 @@ impl<S: Scenario> Node<S> {
     /// Returns the replica's error. The process has ended either way.
     pub fn close(&mut self) -> Result<()> {
         let Some(process) = self.process.take() else { return Ok(()) };
-        drop(process.apply_thread);
+        drop((process.apply_thread, process.disk_thread));
         let closed = process.group.close();
         self.disk.kill();
         self.forget();
@@ -362,11 +375,21 @@ impl<S: Scenario> Node<S> {
         self.disk.counters().faults.saturating_sub(self.health.faults_before)
     }
 
-    /// Returns the number of file and directory syncs outside the WAL.
-    pub(super) fn syncs(&self) -> u64 {
+    /// Counts the disk's operations so far.
+    pub fn disk_use(&self) -> DiskUse {
         let counters = self.disk.counters();
-        counters.syncs + counters.directory_syncs
+        DiskUse {
+            operations: self.disk.operations(),
+            syncs: counters.syncs + counters.directory_syncs,
+        }
     }
+}
+
+/// The number of operations that a disk has seen, and of the syncs outside the WAL among them.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskUse {
+    pub(super) operations: u64,
+    pub(super) syncs: u64,
 }
 
 fn new_disk(seed: u64) -> Arc<SimulatedDisk> {

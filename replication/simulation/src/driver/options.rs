@@ -15,6 +15,9 @@ use crate::world::swarm::{FaultClass, Swarm};
 /// The limit on nodes created in one run, including removed ones.
 pub const NODES_MAX: usize = 10;
 
+/// The limit on free memory, in runs in which nodes can be short of it.
+pub(super) const MEMORY_FREE_MIN: u64 = 1 << 20;
+
 impl<S: Scenario> World<S> {
     /// Adapts the options to a run of a few seconds without a cluster map. All replicas of the
     /// group are voters for ever. With `SmallLogs`, even a short outage forces a snapshot.
@@ -33,7 +36,11 @@ impl<S: Scenario> World<S> {
 pub(super) fn group_config(id: ReplicaId, swarm: &Swarm) -> GroupConfig {
     let grows = swarm.has(FaultClass::Membership);
     let count = if grows { NODES_MAX as u64 } else { swarm.shape.replicas };
-    GroupConfig { nodes: node_list(id, count, swarm), tick_us: swarm.shape.tick }
+    let config = GroupConfig::new(node_list(id, count, swarm), swarm.shape.tick);
+    GroupConfig {
+        memory_free_min: if swarm.has(FaultClass::SlowNodes) { MEMORY_FREE_MIN } else { 0 },
+        ..config
+    }
 }
 
 /// Returns the list of the first `count` nodes, as node `id` knows it.

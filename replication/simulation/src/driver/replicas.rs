@@ -7,17 +7,21 @@
 //! *promise* is a vote, an acknowledgement or a read ID that must still hold after a restart (see
 //! `promises`). Delays are in microseconds, and `chance(n)` means `n` in 1,000.
 
+use std::sync::Arc;
+
 use strandline_disk::sync::lock;
-use strandline_replication::group::{Effects, Input, NodeId, PeerMessage, Proposal, Tag, Waiter};
+use strandline_replication::group::{
+    Effects, Input, NodeFacts, NodeId, PeerMessage, Proposal, SendQueue, Tag, Waiter,
+};
 use strandline_replication::{Error, Outcome, RaftReplica, ReplicaId, Role};
 
 use super::broadcasts::is_owed;
-use super::node::{host, host_of_node};
+use super::node::{COST, host, host_of_node};
+use super::options::MEMORY_FREE_MIN;
 use super::promises::Promise;
 use super::{Address, DriverEvent, ProcessEvent, Scenario, World};
 use crate::world::network::Delivery;
 use crate::world::swarm::FaultClass;
-use crate::world::time::MILLISECOND;
 use crate::world::violation::{CheckResult, ensure};
 
 impl<S: Scenario> World<S> {
@@ -33,10 +37,37 @@ impl<S: Scenario> World<S> {
         if let Some(leader) = self.unconnected_leader(id) {
             self.step(id, Input::Unconnected(leader))?;
         }
+        self.report_facts(id);
         self.step(id, Input::Tick)?;
         self.check_time(id)?;
         S::ticked(self, id)?;
         self.close_if_stopped(id)
+    }
+
+    /// Tells a replica about its node, as a real driver does before each tick.
+    fn report_facts(&mut self, id: S::Address) {
+        let is_reachable = |peer: &S::Address| {
+            *peer != id && self.nodes[peer].is_up() && !self.network.is_cut(id.host(), peer.host())
+        };
+        let mut facts = NodeFacts {
+            round_trips: Arc::new(S::round_trips(self, id)),
+            is_unheard: !self.nodes.keys().any(is_reachable),
+            // A node that swaps is both slow and short of memory.
+            free_memory: Some(100 * MEMORY_FREE_MIN * COST / self.nodes[&id].cost.max(1)),
+            ..NodeFacts::default()
+        };
+
+        // The network has no queues, so a message counts as queued until it has arrived.
+        let now = self.queue.now();
+        let Some(process) = self.process_mut(id) else { return };
+        for (peer, (position, arrivals)) in &mut process.links {
+            while arrivals.front().is_some_and(|at| *at <= now) {
+                arrivals.pop_front();
+                *position += 1;
+            }
+            facts.send_queues.insert(*peer, SendQueue { position: *position, len: arrivals.len() });
+        }
+        process.group.report(facts);
     }
 
     /// Returns a replica's leader if its process is down. A partition closes no connection.
@@ -143,9 +174,7 @@ impl<S: Scenario> World<S> {
         let mut effects = Effects::default();
 
         let node = self.node(id);
-        let syncs = node.syncs();
         let stepped = node.step(input, now, delays_apply, &mut effects);
-        let syncs = node.syncs() - syncs;
         let by_lease = node.replica().map_or(0, RaftReplica::lease_reads) - by_lease;
         self.stats.lease_reads += by_lease;
         self.note_voters_clocks(id);
@@ -168,7 +197,13 @@ impl<S: Scenario> World<S> {
             Ok(()) => {}
         }
 
-        self.mark_busy(id, syncs);
+        let node = self.node(id);
+        node.ready_at = node.ready_at.max(now).after(node.cost);
+        self.queue_disk_tasks(id, std::mem::take(&mut effects.disk_tasks));
+        if let Some((to, reason)) = effects.transfer {
+            self.trace(|| format!("{id} hands over to {to}, because {reason}"));
+            self.stats.fault_transfers += u64::from(reason.is_fault());
+        }
         if let Some(task) = effects.apply.take() {
             self.queue_apply(id, task);
         }
@@ -177,19 +212,12 @@ impl<S: Scenario> World<S> {
         }
         S::stepped(self, id, &effects)?;
 
-        // A sync outside the WAL, such as that of a vote, takes no virtual time during the step.
-        // Its messages must still leave only after the time that the sync would have taken.
-        let blocked = if syncs > 0 { self.nodes[&id].ready_at.since(now) } else { 0 };
         for (to, message) in effects.messages.drain(..) {
             let to = host_of_node(to);
             if let PeerMessage::Broadcast { term, serial, .. } = message {
                 self.note_broadcast(id, S::Address::new(id.group(), to), term, serial);
             }
-            if blocked > 0 {
-                self.schedule_in(id, blocked, ProcessEvent::MessageDeparts(to, Box::new(message)));
-            } else {
-                self.send_message(id, to, &message)?;
-            }
+            self.send_message(id, to, &message)?;
         }
         if let Some(peer) = effects.redial.take() {
             self.redial(id, peer);
@@ -221,15 +249,6 @@ impl<S: Scenario> World<S> {
             });
         }
         S::completed(self, id, completions)
-    }
-
-    /// Marks the process as busy for its processing time plus the time of its blocking syncs.
-    fn mark_busy(&mut self, id: S::Address, syncs: u64) {
-        let now = self.queue.now();
-        let slow = self.swarm.scaled(FaultClass::SlowSyncs, 500, 100 * MILLISECOND);
-        let blocked: u64 = (0..syncs).map(|_| 50 + self.random.below(slow + 100)).sum();
-        let node = self.node(id);
-        node.ready_at = node.ready_at.max(now).after(node.cost + blocked);
     }
 
     /// Sends a message and records the promise that it makes, if any.
@@ -265,6 +284,9 @@ impl<S: Scenario> World<S> {
             PeerMessage::Raft(_) => self.network.send(self.queue.now(), from, to, bytes),
             _ => self.network.send_intact(self.queue.now(), from, to, bytes),
         };
+        if let Some((process, first)) = self.process_mut(id).zip(deliveries.first()) {
+            process.links.entry(NodeId::hosting(to)).or_default().1.push_back(first.at);
+        }
         for Delivery { at, bytes } in deliveries {
             self.queue.at(at, DriverEvent::Message { from, to: peer, bytes });
         }

@@ -1,4 +1,8 @@
-//! Stands in for the apply thread, the executor's thread and the store's background threads.
+//! Stands in for the disk thread, the apply thread, the executor's thread and the store's background
+//! threads.
+//!
+//! A disk task runs at a later event, and reports back after the time that its operations take. Any
+//! operation can block, so the replica keeps stepping before and after the task takes effect.
 //!
 //! Normally an apply task runs as soon as the replica issues it. With [`FaultClass::SlowApply`] it
 //! runs later, and its result reaches the replica later still. The replica keeps stepping
@@ -10,11 +14,13 @@
 //! either step can wait for a later event, so proposals pile up and rounds arrive after their term
 //! has ended.
 
+use std::collections::VecDeque;
+
 use strandline_engine::Worked;
 use strandline_replication::group::{Input, Load};
-use strandline_replication::{Applied, ApplyTask};
+use strandline_replication::{Applied, ApplyTask, DiskDone, DiskTask, Event};
 
-use super::node::Process;
+use super::node::{DiskUse, Process};
 use super::{ProcessEvent, Scenario, World};
 use crate::world::swarm::FaultClass;
 use crate::world::time::{MILLISECOND, SECOND};
@@ -33,18 +39,91 @@ pub(super) enum ApplyThread {
     Done(Applied),
 }
 
+/// On a slow disk, this many in 1,000 of the operations other than syncs block like one.
+const BLOCKING_CHANCE: u32 = 50;
+
+/// The state of a process's disk thread.
+#[derive(Default)]
+pub(super) struct DiskThread {
+    queued: VecDeque<DiskTask>,
+    /// The result of the task that has run, until the replica receives it.
+    done: Option<DiskDone>,
+}
+
 impl<S: Scenario> World<S> {
+    /// Returns the time that a node's disk takes for its operations since `before`.
+    pub fn disk_time(&mut self, id: S::Address, before: DiskUse) -> u64 {
+        let after = self.nodes[&id].disk_use();
+        let syncs = after.syncs - before.syncs;
+        let others = (after.operations - before.operations).saturating_sub(syncs);
+
+        // A disk that is slow for the WAL is slow for everything else.
+        let latency = self.nodes[&id].latency;
+        let slow = self.swarm.scaled(FaultClass::SlowSyncs, 500, 100 * MILLISECOND);
+        let slow = slow + if latency == self.swarm.shape.write_latency { 0 } else { latency.1 };
+
+        let is_exposed = slow > 0 && self.has_faults;
+        let blocked = (0..others).filter(|_| is_exposed && self.random.chance(BLOCKING_CHANCE));
+        let waits = syncs + blocked.count() as u64;
+        let hang = if waits > 0 { std::mem::take(&mut self.node(id).hang) } else { 0 };
+        hang + (0..waits).map(|_| 50 + self.random.below(slow + 100)).sum::<u64>()
+    }
+
+    /// Hands tasks to the node's disk thread.
+    pub(super) fn queue_disk_tasks(&mut self, id: S::Address, tasks: Vec<DiskTask>) {
+        let thread = &mut self.process_mut(id).expect("the replica runs").disk_thread;
+        let was_idle = thread.queued.is_empty() && thread.done.is_none();
+        thread.queued.extend(tasks);
+        if was_idle {
+            self.schedule_disk_task(id);
+        }
+    }
+
+    /// Schedules the oldest task, if there is one. It may block before it has any effect.
+    fn schedule_disk_task(&mut self, id: S::Address) {
+        if self.process(id).is_some_and(|process| !process.disk_thread.queued.is_empty()) {
+            let slow = self.swarm.scaled(FaultClass::SlowSyncs, 500, 100 * MILLISECOND);
+            let is_blocked = self.has_faults && self.random.chance(250);
+            let delay = self.random.below(50 + if is_blocked { slow } else { 0 });
+            self.schedule_in(id, delay, ProcessEvent::DiskRuns);
+        }
+    }
+
+    pub(super) fn run_disk_task(&mut self, id: S::Address) -> CheckResult {
+        self.stats.disk_tasks += 1;
+        let before = self.nodes[&id].disk_use();
+        let thread = &mut self.process_mut(id).expect("the replica runs").disk_thread;
+        thread.done = Some(thread.queued.pop_front().expect("a task is queued").run());
+
+        // The task may have installed a snapshot.
+        S::applied(self, id)?;
+        if self.nodes[&id].disk.is_down() {
+            return self.dies(id, "in a disk task");
+        }
+
+        let duration = self.disk_time(id, before);
+        self.schedule_in(id, duration, ProcessEvent::DiskReports);
+        self.schedule_writes(id);
+        self.take_completions(id)
+    }
+
+    pub(super) fn report_disk_task(&mut self, id: S::Address) -> CheckResult {
+        let done = self.process_mut(id).expect("the replica runs").disk_thread.done.take();
+        self.schedule_disk_task(id);
+        self.step(id, Input::Replica(Event::DiskDone(done.expect("the task has run"))))
+    }
+
     /// Decides whether a task that the next step issues is delayed.
     pub(super) fn delays_apply(&mut self) -> bool {
         let chance = self.swarm.chance(FaultClass::SlowApply, 1000);
         chance > 0 && self.has_faults && self.random.chance(chance)
     }
 
-    fn schedule_apply(&mut self, id: S::Address, event: ProcessEvent<S::Event>) {
+    fn schedule_apply(&mut self, id: S::Address, after: u64, event: ProcessEvent<S::Event>) {
         let longest = self.swarm.scaled(FaultClass::SlowApply, 20 * MILLISECOND, 2 * SECOND);
         let is_long = self.has_faults && self.random.chance(LONG_DELAY_CHANCE);
         let delay = self.random.below(if is_long { longest } else { MILLISECOND });
-        self.schedule_in(id, delay, event);
+        self.schedule_in(id, after + delay, event);
     }
 
     fn replace_apply_thread(&mut self, id: S::Address, state: ApplyThread) -> ApplyThread {
@@ -56,7 +135,7 @@ impl<S: Scenario> World<S> {
         self.stats.delayed_applies += 1;
         let before = self.replace_apply_thread(id, ApplyThread::Queued(task));
         assert!(matches!(before, ApplyThread::Idle), "a replica has one task at a time");
-        self.schedule_apply(id, ProcessEvent::ApplyRuns);
+        self.schedule_apply(id, 0, ProcessEvent::ApplyRuns);
     }
 
     /// Runs the queued task.
@@ -64,13 +143,15 @@ impl<S: Scenario> World<S> {
         let ApplyThread::Queued(task) = self.replace_apply_thread(id, ApplyThread::Idle) else {
             unreachable!("a task is queued")
         };
+        let before = self.nodes[&id].disk_use();
         self.replace_apply_thread(id, ApplyThread::Done(task.run()));
         S::applied(self, id)?;
         if self.nodes[&id].disk.is_down() {
             return self.dies(id, "while it applied entries");
         }
 
-        self.schedule_apply(id, ProcessEvent::ApplyReports);
+        let blocked = self.disk_time(id, before);
+        self.schedule_apply(id, blocked, ProcessEvent::ApplyReports);
         self.schedule_writes(id);
         self.take_completions(id)
     }
@@ -121,6 +202,7 @@ impl<S: Scenario> World<S> {
 
     /// Runs one step of background work (flush, compaction or segment preallocation).
     pub(super) fn do_background_work(&mut self, id: S::Address) -> CheckResult {
+        let before = self.nodes[&id].disk_use();
         let process = self.process_mut(id).expect("the replica runs");
         let worked = process.engine().work();
         let mut duration = 30 * MILLISECOND;
@@ -137,7 +219,8 @@ impl<S: Scenario> World<S> {
         let latest = if self.has_faults { 1000 * MILLISECOND } else { 50 * MILLISECOND };
         let late = self.swarm.scaled(FaultClass::LateWork, 50 * MILLISECOND, latest);
         let duration = duration + self.random.below(late + duration);
-        self.schedule_in(id, duration, ProcessEvent::Work);
+        let blocked = if self.has_faults { self.disk_time(id, before) } else { 0 };
+        self.schedule_in(id, duration + blocked, ProcessEvent::Work);
 
         let node = &self.nodes[&id];
         // An error stops the replica unless it can recover while running. It can wait for space on

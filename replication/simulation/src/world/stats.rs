@@ -54,10 +54,16 @@ stats! {
     failed_operations,
     /// Replicas that stopped with an error.
     stops,
+    /// Tasks that ran on the disk thread of a replica or a controller.
+    disk_tasks,
+    /// Transfers of the leadership because of a fault of the leader, such as a stalled disk.
+    fault_transfers,
     /// Periods with a full disk.
     full_disks,
     /// Injected bit rot, and misdirected and lost writes.
     corruptions,
+    /// Files and logs that were replaced by older copies.
+    outdated_files,
     /// Corrupt states that were replaced by a snapshot from the leader.
     states_replaced,
     /// Replicas that were given up because of their disk.

@@ -75,7 +75,7 @@ classes! {
     SlowDisks "slow-disks",
     /// A durable write hangs for seconds.
     HangingWrites "hanging-writes",
-    /// Syncs outside the WAL are slow and block the process.
+    /// Disk operations outside the WAL are slow, including unsynced writes, creations and renames.
     SlowSyncs "slow-syncs",
     /// Bit rot or an unreadable sector affects a random file.
     Rot "rot",
@@ -89,7 +89,7 @@ classes! {
     ClockJumps "clock-jumps",
     /// A process is paused, possibly for longer than an election timeout.
     Pauses "pauses",
-    /// A node is slow but alive.
+    /// A node is slow but alive, and low on memory if it is very slow.
     SlowNodes "slow-nodes",
     /// Replies to clients are lost.
     LostReplies "lost-replies",
@@ -144,6 +144,8 @@ classes! {
     ModeChanges "mode-changes",
     /// A disk loses the last synced writes of its log in a power cut.
     LostWrites "lost-writes",
+    /// One file of a node, or its whole log, is replaced by an older copy of itself.
+    OutdatedFiles "outdated-files",
 }
 
 impl FaultClass {

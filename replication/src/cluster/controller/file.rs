@@ -5,6 +5,9 @@
 //! save overwrites and syncs one copy after the other, so a crash tears at most one. If both
 //! copies are lost, so are the acceptor's promises. The node then joins again with a new
 //! [`DirectoryId`], and no version of the map names it as an acceptor until it has registered that id.
+//!
+//! An older copy of the file would bring back broken promises and revoked passwords. Each save
+//! therefore raises a [watermark](crate::watermark), and a file that is behind it is refused.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,9 +16,10 @@ use serde::{Deserialize, Serialize};
 use strandline_disk::{Disk, Lock, OpenMode, canary, replace_file, twice};
 
 use super::codec::{self, DecodeError, MESSAGE_LEN_MAX, Value};
-use crate::cluster::paxos::Acceptor;
+use crate::cluster::paxos::{Acceptor, Ballot};
 use crate::cluster::{ClusterVersion, DirectoryId};
 use crate::ids::NodeId;
+use crate::watermark::{self, Watermark};
 use crate::{Error, Result};
 
 /// The name of the file in the node's directory.
@@ -43,6 +47,36 @@ impl Record {
         let newest = self.acceptor.accepted().map_or(&self.map, |proposal| &proposal.value);
         Ok(supported.check_supports(newest.formats.required)?)
     }
+
+    /// The numbers of the watermark. The first is the directory. The others, compared in order,
+    /// rise with each change of the record.
+    fn progress(&self) -> [u64; 6] {
+        let promised = self.acceptor.promised();
+        let has_accepted = self.acceptor.accepted().is_some_and(|one| one.ballot == promised);
+        let Ballot { round, node, nonce } = promised;
+        [self.directory.0, self.map.version, round, node.0, nonce, has_accepted.into()]
+    }
+
+    /// Checks that this record, which was read from `path`, is not behind its `watermark`.
+    fn check_current(&self, watermark: &Watermark<6>, path: &Path) -> Result<()> {
+        // The watermark of another directory id is left from before the node joined again.
+        let is_later = |saved: &[u64; 6]| saved[0] == self.directory.0 && *saved > self.progress();
+        let later = watermark.read().filter(is_later);
+        let Some([_, version, ..]) = later.filter(|_| !canary!("cluster/outdated-map-accepted"))
+        else {
+            return Ok(());
+        };
+
+        let reason = format!(
+            "it holds version {} of the cluster map, and lacks a later save of version {version}; \
+             put the current file back; if other nodes are running, you can instead delete it, so \
+             that the node fetches the map from them; in a cluster of one, delete {} to give up the \
+             later changes of users and databases",
+            self.map.version,
+            watermark::path_of(path).display()
+        );
+        Err(Error::Outdated { path: path.to_owned(), reason })
+    }
 }
 
 /// Checks that this program is new enough for the directory of a stopped node. It writes nothing. A
@@ -67,6 +101,7 @@ pub(super) struct MapFile {
     /// The length of each copy, if both are known to be durable. It is `None` until the first save,
     /// and after a save has failed.
     copy_len: Option<usize>,
+    watermark: Watermark<6>,
     _lock: Box<dyn Lock>,
 }
 
@@ -80,7 +115,11 @@ impl MapFile {
         let _lock = lock(&*disk, dir)?;
         let Some(record) = read(&*disk, dir)? else { return Ok(None) };
         record.check_version(supported)?;
-        let mut file = MapFile { disk, dir: dir.to_owned(), record, copy_len: None, _lock };
+        let path = dir.join(MAP_FILE);
+        let watermark = Watermark::open(&*disk, &path);
+        record.check_current(&watermark, &path)?;
+        let mut file =
+            MapFile { disk, dir: dir.to_owned(), record, copy_len: None, watermark, _lock };
 
         // The record may have come from the page cache after a failed or missing sync, and one of
         // its copies may be damaged. Writing it again settles both, but a full disk must not keep
@@ -95,7 +134,9 @@ impl MapFile {
     /// Creates the file, or replaces a lost one.
     pub(super) fn create(disk: Arc<dyn Disk>, dir: &Path, record: Record) -> Result<MapFile> {
         let _lock = lock(&*disk, dir)?;
-        let mut file = MapFile { disk, dir: dir.to_owned(), record, copy_len: None, _lock };
+        let watermark = Watermark::open(&*disk, &dir.join(MAP_FILE));
+        let mut file =
+            MapFile { disk, dir: dir.to_owned(), record, copy_len: None, watermark, _lock };
         file.save(file.record.clone())?;
         Ok(file)
     }
@@ -150,14 +191,15 @@ impl MapFile {
             replace_file(&*self.disk, &path, &copy.repeat(2))?;
         }
 
+        self.watermark.write(record.progress());
         self.record = record;
         self.copy_len = Some(copy.len());
         Ok(())
     }
 
-    /// Only for a canary, a deliberate bug: changes the record only in memory.
-    pub(super) fn set_without_saving(&mut self, record: Record) {
-        self.record = record;
+    /// Whether both copies are known to hold the record.
+    pub(super) fn is_settled(&self) -> bool {
+        self.copy_len.is_some()
     }
 }
 
@@ -275,6 +317,20 @@ mod tests {
             assert!(found == Some(record(3)) || !is_saved && is_old_or_lost, "seed {seed}");
         }
         assert!(losses > 0, "no crash tore the only intact copy");
+    }
+
+    #[test]
+    fn a_file_that_lacks_only_a_promise_is_refused() {
+        let dir = Path::new("/node");
+        let (disk, mut file) = saved(1, dir);
+        let mut promised = record(2);
+        promised.acceptor.prepare(Ballot { round: 1, node: NodeId(2), nonce: 7 });
+        file.save(promised).unwrap();
+        drop(file);
+
+        replace_file(&*disk, &dir.join(MAP_FILE), &encode(&record(2)).repeat(2)).unwrap();
+        let refused = MapFile::open(disk.mount(), dir, ClusterVersion::FIRST).unwrap_err();
+        assert!(matches!(refused, Error::Outdated { .. }), "{refused}");
     }
 
     /// Regression: on a full disk the second copy stayed older than the record that the node used.

@@ -18,6 +18,9 @@
 //!   later version answers with that map, so it needs to remember only one instance.
 //! - A message for a node that cannot be reached is handed to a node that hears both ends.
 //!
+//! A step never waits for the disk. While the file is being saved, Paxos pauses and everything else
+//! goes on (see `saver`).
+//!
 //! The controller also sends the heartbeats, which feed the failure detector, the lease that keeps
 //! a node from using revoked passwords (`lease`) and the measurement of round trips
 //! (`round_trips`).
@@ -28,6 +31,7 @@ mod file;
 mod lease;
 mod queue;
 mod round_trips;
+mod saver;
 #[cfg(test)]
 mod tests;
 
@@ -36,7 +40,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_disk::simulated::Random;
-use strandline_disk::{Disk, canary};
+use strandline_disk::{Disk, blocking, canary};
 
 use self::attempt::{Attempt, Progress};
 use self::codec::{Envelope, Message, Value};
@@ -44,6 +48,7 @@ use self::file::{MapFile, Record};
 use self::lease::{Lease, ends_confirmations};
 use self::queue::{CHANGES_MAX, Queue};
 use self::round_trips::Meter;
+use self::saver::{Deferred, Purpose, Saver};
 use super::detector::{Detector, HEARTBEAT_US, Heartbeat, LeaseReport};
 use super::paxos::{Acceptor, Ballot, Reply, Request};
 use super::{
@@ -51,7 +56,7 @@ use super::{
     UnsupportedVersion,
 };
 use crate::ids::{GroupId, NodeId};
-use crate::{Error, Result, Term};
+use crate::{DiskDone, DiskTask, Error, Result, Term};
 
 pub use self::codec::{DATAGRAM_PAYLOAD_MAX, MESSAGE_LEN_MAX};
 pub use self::file::{MAP_FILE, MAP_LOCK_FILE, check_cluster_version};
@@ -111,6 +116,8 @@ pub enum ControlInput {
     Received(NodeId, Vec<u8>),
     /// The payload of an authenticated datagram.
     Datagram(NodeId, Vec<u8>),
+    /// A task from [`ControlEffects::disk_tasks`] has run.
+    DiskDone(DiskDone),
     /// The connection to a peer has opened.
     Connected(NodeId),
     /// The connection to a peer has closed. The peer is suspected until it is connected again.
@@ -161,6 +168,9 @@ pub enum ControlInput {
 pub struct ControlEffects {
     /// A newer map. It is already on disk.
     pub map: Option<Arc<ClusterMap>>,
+    /// Work for the disk, to run on another thread. Each result must come back as
+    /// [`ControlInput::DiskDone`].
+    pub disk_tasks: Vec<DiskTask>,
     /// A changed view of the other nodes.
     pub liveness: Option<Arc<Liveness>>,
     /// Messages to send over TCP, of at most [`MESSAGE_LEN_MAX`] bytes. They may be lost.
@@ -203,7 +213,7 @@ struct Timers {
 /// let mut controller = Controller::create(disk, "/node".as_ref(), config, nodes.own, directory, first)?;
 ///
 /// let change = MapChange::add_node(&NodeInfo::parse_peer("2=localhost:7102")?);
-/// controller.step(0, ControlInput::Change { token: 1, change }, &mut ControlEffects::default())?;
+/// controller.step_and_save(0, ControlInput::Change { token: 1, change }, &mut ControlEffects::default())?;
 /// assert_eq!(controller.map().version, 2);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -211,7 +221,7 @@ struct Timers {
 pub struct Controller {
     config: ControlConfig,
     own: NodeId,
-    file: MapFile,
+    file: Saver,
     /// The map in `file`.
     map: Arc<ClusterMap>,
     detector: Detector,
@@ -241,6 +251,8 @@ pub struct Controller {
     random: Random,
     /// Logical time, which advances only with ticks. The lease uses the real time instead.
     now_us: u64,
+    /// The time by which changes expire. It stands still while a slow disk saves the file.
+    queue_us: u64,
     due: Timers,
 }
 
@@ -250,8 +262,9 @@ impl Controller {
     ///
     /// # Errors
     ///
-    /// [`Error::Version`] or [`Error::Identity`] if the map needs another program. Also fails if the
-    /// directory is in use or the disk fails.
+    /// [`Error::Version`] or [`Error::Identity`] if the map needs another program, and
+    /// [`Error::Outdated`] for an older copy of the file. Also fails if the directory is in use or
+    /// the disk fails.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, config: ControlConfig) -> Result<Option<Self>> {
         Ok(MapFile::open(disk, dir, config.supported)?.map(|file| Self::new(file, config)))
     }
@@ -287,7 +300,7 @@ impl Controller {
         let mut controller = Controller {
             own: node,
             map: Arc::from(file.get().map.clone()),
-            file,
+            file: Saver::new(file),
             detector: Detector::new(node, nonce),
             lease: Lease::new(node, nonce),
             meter: Meter::default(),
@@ -305,6 +318,7 @@ impl Controller {
             nonce,
             random,
             now_us: 0,
+            queue_us: 0,
             due: Timers::default(),
             config,
         };
@@ -351,7 +365,7 @@ impl Controller {
         self.lease.end_us()
     }
 
-    /// Handles one input and adds its consequences to `effects`. It may wait for an fsync.
+    /// Handles one input and adds its consequences to `effects`. It never waits for the disk.
     /// `steady_us` is the time on a monotonic clock that keeps running while the process is paused.
     ///
     /// # Errors
@@ -365,6 +379,7 @@ impl Controller {
         input: ControlInput,
         effects: &mut ControlEffects,
     ) -> Result<()> {
+        let _keeps_time = blocking::forbid();
         self.lease.advance(steady_us, &self.map);
         self.meter.set_time(steady_us);
         let mut result = self.handle(input, effects);
@@ -373,14 +388,39 @@ impl Controller {
             self.due.heartbeat = self.now_us;
         }
         self.run_proposer(effects);
-        while let Some(message) = self.local.pop_front() {
-            let own = self.own;
-            result = result.and(self.deliver(own, own, message, effects));
+        loop {
+            if let Some(message) = self.local.pop_front() {
+                result = result.and(self.deliver(self.own, self.own, message, effects));
+            } else if let Some(deferred) = self.file.take_deferred() {
+                result = result.and(self.resume(deferred, effects));
+            } else {
+                break;
+            }
             self.run_proposer(effects);
         }
 
         self.lease.review(&self.map, self.confirmed_version(), &self.detector, effects);
         self.publish_liveness(effects);
+        self.file.hand_over(&mut effects.disk_tasks);
+        result
+    }
+
+    /// Like [`step`](Self::step), but saves the file on the calling thread. A slow disk then delays
+    /// heartbeats, so this suits tools and tests rather than servers.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`step`](Self::step).
+    pub fn step_and_save(
+        &mut self,
+        steady_us: u64,
+        input: ControlInput,
+        effects: &mut ControlEffects,
+    ) -> Result<()> {
+        let mut result = self.step(steady_us, input, effects);
+        while let Some(task) = effects.disk_tasks.pop() {
+            result = result.and(self.step(steady_us, ControlInput::DiskDone(task.run()), effects));
+        }
         result
     }
 
@@ -401,23 +441,21 @@ impl Controller {
                 }
             }
             ControlInput::Disconnected(peer) => self.detector.set_connected(peer, false),
-            ControlInput::Learned(map) => return self.adopt(map, effects),
+            ControlInput::Learned(map) => self.local.push_back(Message::Chosen(map)),
+            ControlInput::DiskDone(done) => return self.finish_save(done, effects),
             ControlInput::Change { token, change } if self.must_wait_for_detector(&change) => {
                 self.early_removals.push((token, change));
             }
             ControlInput::Change { token, change } => {
-                self.queue.push(change, Some(token), self.now_us, &mut effects.results);
+                self.queue.push(change, Some(token), self.queue_us, &mut effects.results);
             }
             ControlInput::RaiseVersion { token } => {
                 let running = self.detector.reports().map(|(id, report)| (id, report.supported));
                 let change = MapChange::RequireVersion(running.collect());
-                self.queue.push(change, Some(token), self.now_us, &mut effects.results);
+                self.queue.push(change, Some(token), self.queue_us, &mut effects.results);
             }
             ControlInput::Suggest(change) => self.suggest(change),
-            ControlInput::Force { token, map } => {
-                let result = self.force(map, effects);
-                effects.results.push((token, result));
-            }
+            ControlInput::Force { token, map } => self.file.defer(Deferred::Force { token, map }),
             ControlInput::UsersApplied(version) => {
                 if self.lease.set_applied(version) {
                     self.send_heartbeats(effects);
@@ -440,10 +478,13 @@ impl Controller {
     fn tick(&mut self, effects: &mut ControlEffects) {
         self.now_us += self.config.tick_us;
         let now_us = self.now_us;
-        self.queue.expire(now_us, &mut effects.results);
+        if !self.file.is_making_progress(now_us) {
+            self.queue_us += self.config.tick_us;
+        }
+        self.queue.expire(self.queue_us, &mut effects.results);
         if !self.detector.has_unheard_peer() {
             for (token, change) in self.early_removals.drain(..) {
-                self.queue.push(change, Some(token), now_us, &mut effects.results);
+                self.queue.push(change, Some(token), self.queue_us, &mut effects.results);
             }
         }
 
@@ -464,7 +505,7 @@ impl Controller {
                 self.send_map(peer, peer, effects);
             }
         }
-        if is_due(&mut self.due.maintain, now_us, MAINTAIN_US) {
+        if !self.file.is_saving() && is_due(&mut self.due.maintain, now_us, MAINTAIN_US) {
             self.maintain();
         }
     }
@@ -526,15 +567,31 @@ impl Controller {
             return;
         }
         if matches!(self.map.apply_avoiding(&change, self.detector.suspected()), Ok(Some(_))) {
-            self.queue.push(change, None, self.now_us, &mut Vec::new());
+            self.queue.push(change, None, self.queue_us, &mut Vec::new());
         }
+    }
+
+    /// Handles an input that has waited for the end of a save.
+    fn resume(&mut self, deferred: Deferred, effects: &mut ControlEffects) -> Result<()> {
+        match deferred {
+            Deferred::Message { from, via, message } => {
+                self.deliver(from, via, message, effects)?
+            }
+            Deferred::Force { token, map } => {
+                if let Err(error) = self.force(token, map, effects) {
+                    effects.results.push((token, Err(error)));
+                }
+            }
+        }
+        Ok(())
     }
 
     fn force(
         &mut self,
+        token: u64,
         mut map: Value,
         effects: &mut ControlEffects,
-    ) -> Result<Arc<ClusterMap>, ChangeError> {
+    ) -> Result<(), ChangeError> {
         let own = self.own;
         let directory = self.directory();
         if !map.nodes.contains_key(&own) {
@@ -551,16 +608,7 @@ impl Controller {
         }
         map.acceptors = [(own, directory)].into();
         map.version = (map.version + 1).next_multiple_of(FORCED_VERSION_STEP);
-        // A save that has failed may still have reached the disk.
-        self.adopt(map.clone(), effects).map_err(|_| ChangeError::Unknown)?;
-        self.due.spread = self.now_us;
-
-        // Send the map to all peers now. A peer that is being recovered at the same time has the
-        // same version number, so it would not seem to lack this map.
-        for peer in Vec::from_iter(self.detector.peers()) {
-            self.send_map(peer, peer, effects);
-        }
-        Ok(Arc::from(map))
+        self.adopt(map, Some(token), effects).map_err(|_| ChangeError::Unknown)
     }
 
     fn receive(&mut self, peer: NodeId, bytes: Vec<u8>, out: &mut ControlEffects) -> Result<()> {
@@ -590,18 +638,20 @@ impl Controller {
                     self.send_heartbeat(via, false, effects);
                 }
             }
-            Message::Chosen(map) => self.adopt(map, effects)?,
+            _ if self.file.is_saving() => self.file.defer(Deferred::Message { from, via, message }),
+            Message::Chosen(map) => self.adopt(map, None, effects)?,
             Message::Request { base, request } => {
                 let version = base.version + 1;
-                self.adopt(base, effects)?;
+                self.adopt(base.clone(), None, effects)?;
 
-                // If that version is already decided, the proposer is behind and gets the newer
-                // map.
-                if self.version() >= version {
+                if self.file.is_saving() {
+                    let message = Message::Request { base, request };
+                    self.file.defer(Deferred::Message { from, via, message });
+                } else if self.version() >= version {
+                    // That version is already decided, so the proposer gets the newer map.
                     self.send_map(from, via, effects);
                 } else if self.is_acceptor() {
-                    let reply = self.answer(request)?;
-                    self.send(from, via, Message::Reply { version, reply }, effects);
+                    self.answer((from, via), request, effects)?;
                 }
             }
             Message::Reply { version, reply } if version == self.version() + 1 => {
@@ -620,21 +670,46 @@ impl Controller {
         }
     }
 
-    /// Acts as an acceptor. The reply is returned only once the state behind it is durable.
-    fn answer(&mut self, request: Request<Value>) -> Result<Reply<Value>> {
+    /// Acts as an acceptor. The reply is sent only once the state behind it is durable.
+    fn answer(
+        &mut self,
+        (to, via): (NodeId, NodeId),
+        request: Request<Value>,
+        effects: &mut ControlEffects,
+    ) -> Result<()> {
         let mut record = self.file.get().clone();
         assert_eq!(record.map.version, self.version(), "the acceptor belongs to the current map");
-        let reply = record.acceptor.handle(request);
+        let reply =
+            Message::Reply { version: self.version() + 1, reply: record.acceptor.handle(request) };
 
         // A program that saved a proposal for a newer cluster version could not open its file
         // again.
         record.check_version(self.config.supported)?;
         if canary!("cluster/acceptor-not-saved") {
-            self.file.set_without_saving(record);
-        } else {
-            self.file.save(record)?;
+            self.file.set_without_saving(record.clone());
         }
-        Ok(reply)
+
+        if self.file.has_saved(&record) {
+            self.send(to, via, reply, effects);
+        } else {
+            self.file.save(record, Purpose::Reply { to, via, reply }, self.now_us);
+        }
+        Ok(())
+    }
+
+    /// Does what had to wait until the file was durable.
+    fn finish_save(&mut self, done: DiskDone, effects: &mut ControlEffects) -> Result<()> {
+        let Some((purpose, result)) = self.file.finish(done) else { return Ok(()) };
+        match (purpose, &result) {
+            (Purpose::Reply { to, via, reply }, Ok(())) => self.send(to, via, reply, effects),
+            (Purpose::Adopt { force_token }, Ok(())) => self.use_saved_map(force_token, effects),
+            // A save that has failed may still have reached the disk.
+            (Purpose::Adopt { force_token: Some(token) }, Err(_)) => {
+                effects.results.push((token, Err(ChangeError::Unknown)));
+            }
+            (_, Err(_)) => {}
+        }
+        result
     }
 
     /// Starts an attempt if one is needed, or repeats the requests that are unanswered.
@@ -644,7 +719,7 @@ impl Controller {
             return;
         }
         let resend_us = RESEND_US + self.transfer_us();
-        if !is_due(&mut self.due.paxos, self.now_us, resend_us) {
+        if self.file.is_saving() || !is_due(&mut self.due.paxos, self.now_us, resend_us) {
             return;
         }
         let attempt = self.attempt.take().unwrap_or_else(|| self.new_attempt());
@@ -704,7 +779,7 @@ impl Controller {
                     let via = self.detector.next_hop(peer);
                     self.send(peer, via, Message::Chosen(map.clone()), effects);
                 }
-                self.adopt(map, effects)?;
+                self.adopt(map, None, effects)?;
                 self.due.paxos = self.now_us;
             }
         }
@@ -718,8 +793,13 @@ impl Controller {
         self.due.paxos = self.now_us + 1 + self.random.below(longest_us);
     }
 
-    /// Saves and publishes a chosen map, unless this node already knows it or a later one.
-    fn adopt(&mut self, map: Value, effects: &mut ControlEffects) -> Result<()> {
+    /// Starts to save a chosen map, unless this node already knows it or a later one.
+    fn adopt(
+        &mut self,
+        map: Value,
+        force_token: Option<u64>,
+        effects: &mut ControlEffects,
+    ) -> Result<()> {
         if map.cluster != self.map.cluster {
             let reason = "a peer has sent the map of another cluster";
             return Err(Error::Identity { reason: reason.into() });
@@ -741,9 +821,14 @@ impl Controller {
         // The next instance starts with an empty acceptor. It is saved in one record with the map,
         // so a crash cannot drop the promises of an instance that still seems open.
         let acceptor = Acceptor::default();
-        self.file.save(Record { node, directory, map: map.clone(), acceptor })?;
+        let record = Record { node, directory, map, acceptor };
+        self.file.save(record, Purpose::Adopt { force_token }, self.now_us);
+        Ok(())
+    }
 
-        let map = Arc::from(map);
+    /// Publishes the map that has just become durable.
+    fn use_saved_map(&mut self, force_token: Option<u64>, effects: &mut ControlEffects) {
+        let map = Arc::from(self.file.get().map.clone());
         let was_competing = self.attempt.take().is_some();
         if self.queue.on_chosen(&map, &mut effects.results) {
             self.losses = 0;
@@ -760,7 +845,16 @@ impl Controller {
         self.map = map;
         self.watch_nodes();
         self.register_directory();
-        Ok(())
+
+        // Send a forced map to all peers now. A peer that is being recovered at the same time has
+        // the same version number, so it would not seem to lack this map.
+        if let Some(token) = force_token {
+            self.due.spread = self.now_us;
+            for peer in Vec::from_iter(self.detector.peers()) {
+                self.send_map(peer, peer, effects);
+            }
+            effects.results.push((token, Ok(Arc::clone(&self.map))));
+        }
     }
 
     /// The time that the users may add to the delivery of a message.

@@ -112,7 +112,7 @@ impl Cluster {
         while let Some((id, input)) = queue.pop_front() {
             let Some(controller) = self.running.get_mut(&id) else { continue };
             let mut effects = ControlEffects::default();
-            self.errors.extend(controller.step(self.now_us, input, &mut effects).err());
+            self.errors.extend(controller.step_and_save(self.now_us, input, &mut effects).err());
             if let Some(map) = effects.map {
                 assert_eq!(*self.chosen.entry(map.version).or_insert(map.clone()), map);
             }
@@ -698,7 +698,7 @@ fn mutated_messages_with_valid_checksums_cause_no_panic() {
             ControlInput::Tick,
         ];
         for input in inputs {
-            let _ = controller.step(0, input, &mut ControlEffects::default());
+            let _ = controller.step_and_save(0, input, &mut ControlEffects::default());
         }
         for database in controller.map().databases.values() {
             assert!(database.slots.assigned().is_subset(&SlotSet::all()));
@@ -715,7 +715,7 @@ fn each_of_fifty_nodes_sends_a_few_kilobytes_of_heartbeats_per_second() {
     for _ in 0..1_000_000 / TICK_US {
         let mut effects = ControlEffects::default();
         let controller = cluster.running.get_mut(&50).unwrap();
-        controller.step(cluster.now_us, ControlInput::Tick, &mut effects).unwrap();
+        controller.step_and_save(cluster.now_us, ControlInput::Tick, &mut effects).unwrap();
         assert_eq!(effects.messages, [], "a quiet cluster needs no TCP");
         for (to, payload) in effects.datagrams {
             count += 1;

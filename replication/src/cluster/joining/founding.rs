@@ -384,7 +384,7 @@ fn check_founder<'a>(
     let (Standing::Waiting(ours), Standing::Waiting(theirs)) = (&own.standing, &node.standing)
     else {
         return Err(format!(
-            "{} was removed from a cluster or is fenced; move its directory away, or list a member",
+            "{} was removed from a cluster or is fenced; see its status, or list a member",
             node.label()
         ));
     };

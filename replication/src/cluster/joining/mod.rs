@@ -42,7 +42,7 @@ use strandline_disk::canary;
 use super::controller::codec;
 use super::{Balancing, ClusterMap, ClusterVersion, Mode, NodeEntry, RecoveryHistory, SlotSet};
 use crate::ids::{ClusterId, NodeId};
-use crate::{Error, Result};
+use crate::{CommitPoint, Comparison, Error, Result};
 
 pub use admission::{Admission, admit, check_destination};
 pub use evidence::{
@@ -193,6 +193,18 @@ pub enum Purpose {
     Join,
     /// `CLUSTER MEET`: whichever of the two nodes is waiting should join the other.
     Meet,
+    /// The caller's replica has left its group, and it asks whether the group has a committed
+    /// entry. That needs a call, because a removed node has no links.
+    Compare {
+        /// The caller's cluster.
+        cluster: ClusterId,
+        /// The caller.
+        node: NodeId,
+        /// The id of the group.
+        group: u64,
+        /// The entry.
+        point: CommitPoint,
+    },
 }
 
 /// The response of a call.
@@ -236,6 +248,8 @@ pub enum Verdict {
     Outranked,
     /// The node that was called has stopped, because it has found this [`Conflict`](crate::Conflict).
     Diverged(String),
+    /// The answer to [`Purpose::Compare`].
+    Compared(Comparison),
 }
 
 impl Introduction {

@@ -4,22 +4,19 @@
 //! 1. It takes the id that the map gives it, or is fenced (see `identity`).
 //! 2. A leader reports the replicas that have left Raft's membership, so that they can be deleted.
 //! 3. A leader takes the next step toward the wanted membership (see `steps`).
-//! 4. If there is no such step, it hands over to a better placed or preferred leader, unless
-//!    that node keeps failing (see `failures`).
+//!
+//! The review starts no transfer. Its result is one of the facts from which `leadership` decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use strandline_disk::canary;
 
-use super::failures::Failures;
 use super::identity::{self, Verdict};
 use super::steps::{self, Step};
-use crate::cluster::planner::LeaderAdvice;
 use crate::cluster::{ClusterMap, GroupPlan, Leaving, MapChange};
 use crate::group::{GroupId, NodeId};
 use crate::{
-    Body, Event, MemberRole, MembershipChange, Message, PeerStatus, RaftReplica, ReplicaId, Result,
-    Role, Status, Term,
+    Event, MemberRole, MembershipChange, RaftReplica, ReplicaId, Result, Role, Status, Term,
 };
 
 /// The token of this module's membership changes. It cannot collide with those of drivers, which
@@ -35,54 +32,31 @@ const REVIEW_TICKS: u64 = 5;
 /// its blocked clients. That takes one round trip after the node has received the map.
 const REMOVAL_GRACE_TICKS: u64 = 150;
 
-/// A leader waits this many election timeouts before it hands over to the preferred leader. If an
-/// operator has just transferred the leadership, the map names the new preference by then.
-const PREFERENCE_TIMEOUTS: u64 = 20;
-
-/// A group with at most this many entries is new. It has no clients to disturb, and tools are
-/// waiting for it, so its transfers wait only 0, 1, 2 and so on election timeouts.
-const NEW_GROUP_ENTRIES_MAX: u64 = 32;
-
-/// The most such early transfers in a term. Several may be needed, because a replica that has only
-/// just been created may ignore one.
-const EARLY_TRANSFERS_MAX: u64 = 6;
-
-/// A failed transfer holds up writes, so the wait doubles after each one, at most this many times.
-const PREFERENCE_DOUBLINGS_MAX: u32 = 5;
-
-/// A peer that lacks an entry of this age does not keep up, as when its disk stalls.
-const LAG_TICKS_MAX: u64 = 100;
+/// What a review has found out about the leadership.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::group) enum Review {
+    /// The replica does not lead, the membership is changing, or there was no review.
+    #[default]
+    Unsettled,
+    /// The leader has no step to take toward the map.
+    Settled,
+    /// The next step is the removal of the leader, for which it must hand over to this voter.
+    LeaderRemoved(ReplicaId),
+}
 
 /// Compares a replica with the map, and decides what the replica and the map should do about it.
 #[derive(Debug)]
 pub(in crate::group) struct Reconciler {
     group: GroupId,
-    election_ticks: u64,
     ticks: u64,
     lost_disks: BTreeSet<ReplicaId>,
     leadership: Leadership,
-    /// After a manual transfer, the preferred leader at that time and the operator's choice.
-    manual_transfer: Option<(NodeId, NodeId)>,
-    /// The preferred leader, if it has transferred its leadership to this node and has not been
-    /// suspected since. No early transfer goes back to it.
-    resigned: Option<NodeId>,
-    advice: LeaderAdvice,
-    failures: Failures,
-    /// The nodes that cannot run commands, and would only hand the leadership back.
-    impaired: BTreeSet<NodeId>,
-    /// Whether this leader is running a slow command.
-    is_busy: bool,
 }
 
 /// The state that belongs to one term as leader.
 #[derive(Debug, Default)]
 struct Leadership {
     term: Term,
-    /// The tick of the election, or of the last transfer to the preferred leader.
-    since: u64,
-    transfers: u32,
-    /// The transfers that were tried while the group was new.
-    early_transfers: u64,
     /// Leaving replicas that were out of the membership when a read was started.
     departed: BTreeSet<ReplicaId>,
     /// Whether that read has confirmed that no later leader had added them.
@@ -92,49 +66,16 @@ struct Leadership {
 }
 
 impl Reconciler {
-    pub(in crate::group) fn new(group: GroupId, election_ticks: u32) -> Self {
-        Self {
-            group,
-            election_ticks: u64::from(election_ticks),
-            ticks: 0,
-            lost_disks: BTreeSet::new(),
-            leadership: Leadership::default(),
-            manual_transfer: None,
-            resigned: None,
-            advice: LeaderAdvice::default(),
-            failures: Failures::default(),
-            impaired: BTreeSet::new(),
-            is_busy: false,
-        }
+    pub(in crate::group) fn new(group: GroupId) -> Self {
+        Self { group, ticks: 0, lost_disks: BTreeSet::new(), leadership: Leadership::default() }
     }
 
     pub(in crate::group) fn group(&self) -> GroupId {
         self.group
     }
 
-    pub(in crate::group) fn set_busy(&mut self, is_busy: bool) {
-        self.is_busy = is_busy;
-    }
-
-    pub(in crate::group) fn set_impaired(&mut self, nodes: BTreeSet<NodeId>) {
-        self.impaired = nodes;
-    }
-
-    pub(in crate::group) fn set_election_ticks(&mut self, ticks: u64) {
-        self.election_ticks = ticks;
-    }
-
-    pub(in crate::group) fn set_advice(&mut self, advice: LeaderAdvice) {
-        self.advice = advice;
-    }
-
     /// Counts a tick, and returns whether a review is due.
-    pub(in crate::group) fn tick(&mut self, suspected: &BTreeSet<NodeId>) -> bool {
-        self.failures.tick();
-        for node in suspected {
-            self.failures.note_unhealthy(*node);
-        }
-
+    pub(in crate::group) fn tick(&mut self) -> bool {
         self.ticks += 1;
         self.ticks.is_multiple_of(REVIEW_TICKS)
     }
@@ -153,65 +94,15 @@ impl Reconciler {
         }
     }
 
-    /// Makes `to` the preferred leader, if the group has one, so that a transfer is not undone.
-    pub(in crate::group) fn note_manual_transfer(&mut self, map: &ClusterMap, to: NodeId) {
-        let preferred = map.groups.get(&self.group).and_then(|plan| plan.preferred_leader);
-        self.manual_transfer = preferred.filter(|node| *node != to).map(|node| (node, to));
-    }
-
-    /// Notes that `node` has transferred its leadership to this one. That counts only if it is the
-    /// preferred leader. Any other node has merely followed the map, and may be preferred next.
-    pub(in crate::group) fn note_resignation(&mut self, map: &ClusterMap, node: NodeId) {
-        let preferred = map.groups.get(&self.group).and_then(|plan| plan.preferred_leader);
-        self.resigned = preferred.filter(|preferred| *preferred == node);
-    }
-
-    /// Forgets a resignation once its node is suspected. The node has stopped as it meant to, and
-    /// may lead again after its restart.
-    pub(in crate::group) fn note_suspected(&mut self, suspected: &BTreeSet<NodeId>) {
-        self.resigned.take_if(|node| suspected.contains(node));
-    }
-
-    /// Learns from a received message whether a change of the leader is a transfer.
-    pub(in crate::group) fn observe(&mut self, message: &Message) {
-        match message.body {
-            Body::TimeoutNow => self.failures.note_transfer(message.term.0.saturating_add(1)),
-            Body::VoteRequest { is_transfer: true, .. } => {
-                self.failures.note_transfer(message.term.0);
-            }
-            _ => {}
-        }
-    }
-
-    pub(in crate::group) fn note_leader(&mut self, leader: NodeId, term: u64) {
-        self.failures.note_leader(leader, term);
-    }
-
-    /// Like [`Status::successor`], but passes over a node that is on probation or has poor links,
-    /// if another one keeps up.
-    pub(in crate::group) fn successor(&self, mut status: Status) -> Option<ReplicaId> {
-        let is_avoided = |id| {
-            let node = NodeId::hosting(id);
-            self.failures.is_on_probation(node) || self.advice.avoided.contains(&node)
-        };
-        let best = status.successor()?.id;
-        if !is_avoided(best) {
-            return Some(best);
-        }
-
-        status.peers.retain(|peer| keeps_up(peer) && !peer.is_disk_full && !is_avoided(peer.id));
-        Some(status.successor().map_or(best, |peer| peer.id))
-    }
-
     /// Updates the replica's identity, adds the wanted changes of the map to `changes`, and returns
-    /// the events with which to step the replica.
+    /// the events with which to step the replica, and the result.
     pub(in crate::group) fn review(
         &mut self,
         replica: &mut RaftReplica,
         map: &ClusterMap,
         suspected: &BTreeSet<NodeId>,
         changes: &mut Vec<MapChange>,
-    ) -> Result<Vec<Event>> {
+    ) -> Result<(Vec<Event>, Review)> {
         let status = replica.status();
         match identity::judge(map, self.group, &status) {
             Verdict::Wait => {}
@@ -224,18 +115,13 @@ impl Reconciler {
                 if status.membership.members.is_empty() && plan.founders.contains(&status.id) {
                     replica.assume_members(&identity::founders(map, plan))?;
                 }
-                self.failures.set_preferred(plan.preferred_leader);
-                for peer in status.peers.iter().filter(|peer| !keeps_up(peer)) {
-                    self.failures.note_unhealthy(NodeId::hosting(peer.id));
-                }
 
                 let mut events = Vec::from_iter(self.report_lost_disks(plan));
-                changes.extend(self.record_manual_transfer(plan));
-                events.extend(self.lead(map, &status, suspected, changes));
-                return Ok(events);
+                let review = self.lead(map, &status, suspected, changes, &mut events);
+                return Ok((events, review));
             }
         }
-        Ok(Vec::new())
+        Ok((Vec::new(), Review::Unsettled))
     }
 
     /// Tells the replica of newly lost disks, so that an election which needs all voters does not
@@ -249,40 +135,30 @@ impl Reconciler {
         (self.lost_disks.len() > known).then(|| Event::DisksLost(self.lost_disks.clone()))
     }
 
-    /// Returns the change that makes the operator's choice the preferred leader. It is repeated
-    /// until the preference has changed, or the chosen node has no placement.
-    fn record_manual_transfer(&mut self, plan: &GroupPlan) -> Option<MapChange> {
-        self.manual_transfer.take_if(|(before, after)| {
-            plan.preferred_leader != Some(*before) || plan.placement_on(*after).is_none()
-        });
-        let (instead_of, node) = self.manual_transfer?;
-        Some(MapChange::PreferLeader { group: self.group, node, instead_of: Some(instead_of) })
-    }
-
-    /// Steps 2 to 4 of a review. They run only on a leader without a membership change in progress.
+    /// Steps 2 and 3 of a review. They run only on a leader without a membership change in progress.
     fn lead(
         &mut self,
         map: &ClusterMap,
         status: &Status,
         suspected: &BTreeSet<NodeId>,
         changes: &mut Vec<MapChange>,
-    ) -> Vec<Event> {
+        events: &mut Vec<Event>,
+    ) -> Review {
         // A member that this map does not know was added by a leader with a newer map. Acting on
         // the stale map would remove it again.
         let is_unknown = |id: ReplicaId| id.generation() > map.last_generation;
         let is_stale = status.membership.members.iter().any(|member| is_unknown(member.id));
         if status.role != Role::Leader || status.is_changing || is_stale {
-            return Vec::new();
+            return Review::Unsettled;
         }
 
         if self.leadership.term != status.term {
-            self.leadership =
-                Leadership { term: status.term, since: self.ticks, ..Leadership::default() };
+            self.leadership = Leadership { term: status.term, ..Leadership::default() };
         }
 
         let plan = &map.groups[&self.group];
-        let read = self.report_departures(plan, status, changes);
-        let step = match steps::next(plan, status, suspected) {
+        events.extend(self.report_departures(plan, status, changes));
+        match steps::next(plan, status, suspected) {
             Some(Step::Change(mut changes)) => {
                 for change in &changes {
                     if let MembershipChange::Remove(id) = *change {
@@ -292,13 +168,14 @@ impl Reconciler {
                 }
 
                 self.postpone_removals(map, status, suspected, &mut changes);
-                let has_changes = !changes.is_empty();
-                has_changes.then_some(Event::ChangeMembership { token: CHANGE_TOKEN, changes })
+                if !changes.is_empty() {
+                    events.push(Event::ChangeMembership { token: CHANGE_TOKEN, changes });
+                }
+                Review::Unsettled
             }
-            Some(Step::Transfer(to)) => Some(Event::Transfer { to }),
-            None => self.yield_to_preferred(map, status, suspected),
-        };
-        read.into_iter().chain(step).collect()
+            Some(Step::Transfer(to)) => Review::LeaderRemoved(to),
+            None => Review::Settled,
+        }
     }
 
     /// Takes the removal of a running voter out of `changes` until its grace period has passed.
@@ -369,59 +246,4 @@ impl Reconciler {
         departed.extend(plan.leaving.keys().copied().filter(is_out));
         (!departed.is_empty()).then_some(Event::Read { token: READ_TOKEN })
     }
-
-    /// Hands over to a node with clearly better links, or else to the one that the map prefers.
-    fn yield_to_preferred(
-        &mut self,
-        map: &ClusterMap,
-        status: &Status,
-        suspected: &BTreeSet<NodeId>,
-    ) -> Option<Event> {
-        let plan = &map.groups[&self.group];
-        // Forget a resignation if the map prefers another node by now. The sender may simply have
-        // followed a newer map than this node had at the time.
-        self.resigned.take_if(|node| plan.preferred_leader != Some(*node));
-
-        let preferred = plan.preferred_leader.filter(|node| !self.advice.avoided.contains(node));
-        let nodes = self.advice.successors.iter().copied().chain(preferred);
-        let is_well = |node: &NodeId| {
-            !suspected.contains(node)
-                && !self.impaired.contains(node)
-                && !self.failures.is_on_probation(*node)
-        };
-        let to = nodes.filter(is_well).find_map(|node| {
-            let id = plan.placement_on(node)?.replica;
-            let peer = status.peers.iter().find(|peer| peer.id == id)?;
-            let is_fit = peer.role == MemberRole::Voter && !peer.is_disk_full;
-            (is_fit && steps::is_caught_up(peer)).then_some(id)
-        })?;
-
-        // Without a majority of the acceptors, which decide the map, the map may have missed a
-        // manual transfer.
-        let missing = map.acceptors.keys().filter(|node| suspected.contains(node)).count();
-        let is_map_current = missing == 0 || 2 * missing < map.acceptors.len();
-
-        let Leadership { since, transfers, early_transfers, .. } = &mut self.leadership;
-        let is_new = self.resigned.is_none()
-            && *early_transfers < EARLY_TRANSFERS_MAX
-            && status.last.0 <= NEW_GROUP_ENTRIES_MAX;
-        let timeouts = if is_new { *early_transfers } else { PREFERENCE_TIMEOUTS << *transfers };
-        let is_due =
-            self.ticks - *since >= timeouts * self.election_ticks && self.manual_transfer.is_none();
-        if !is_due || !is_map_current || self.is_busy {
-            return None;
-        }
-
-        *since = self.ticks;
-        if is_new {
-            *early_transfers += 1;
-        } else {
-            *transfers = PREFERENCE_DOUBLINGS_MAX.min(*transfers + 1);
-        }
-        Some(Event::Transfer { to })
-    }
-}
-
-fn keeps_up(peer: &PeerStatus) -> bool {
-    steps::is_caught_up(peer) && peer.lag_ticks <= LAG_TICKS_MAX
 }

@@ -28,6 +28,9 @@ use crate::{
 /// 0.
 const LAG_ENTRIES_MAX: u64 = 4096;
 
+/// A peer that lacks an entry of this age does not keep up, as when its disk stalls.
+const LAG_TICKS_MAX: u64 = 100;
+
 /// The most members that one step adds or removes.
 const STEP_CHANGES_MAX: usize = 32;
 
@@ -38,11 +41,16 @@ pub(super) enum Step {
 }
 
 /// Whether a peer could vote or lead without delaying writes.
-pub(super) fn is_caught_up(peer: &PeerStatus) -> bool {
+pub(in crate::group) fn is_caught_up(peer: &PeerStatus) -> bool {
     is_healthy(peer)
         && !peer.is_corrupt
         && peer.state == PeerState::Replicating
         && peer.lag_entries <= LAG_ENTRIES_MAX
+}
+
+/// Whether a peer is caught up, and lacks no old entry either.
+pub(in crate::group) fn keeps_up(peer: &PeerStatus) -> bool {
+    is_caught_up(peer) && peer.lag_ticks <= LAG_TICKS_MAX
 }
 
 fn is_healthy(peer: &PeerStatus) -> bool {

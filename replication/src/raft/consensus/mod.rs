@@ -61,8 +61,6 @@ use crate::{Error, Membership, MembershipChange, Options, ReplicaId, Result, Rol
 pub(crate) struct Ready {
     inner: raft_rs::Ready,
     pub(crate) number: u64,
-    /// The term and vote to save, if the hard state has changed.
-    pub(crate) term_and_vote: Option<(Term, ReplicaId)>,
     /// The index of the first of `entries`. Entries that are already in the log are omitted.
     pub(crate) first: u64,
     pub(crate) entries: Vec<Bytes>,
@@ -99,6 +97,9 @@ pub(crate) struct Consensus {
     /// Consecutive ticks on which a `Ready` was stalled, because the log could not take its
     /// entries.
     stalled_ticks: u64,
+    /// The term in which this replica is or was a candidate, and the peers that have voted for it.
+    /// It is `None` once the replica has become a follower or the leader.
+    candidacy: Option<(u64, Vec<u64>)>,
     /// The latest term that is known to have had a leader.
     last_led_term: u64,
     /// The leader of that term, if this process has known it.
@@ -123,10 +124,10 @@ const STAGGER_TICKS: u64 = 2;
 const DISTANT_DIVISOR: u64 = 3;
 /// Distant voters campaign `election timeout / 4` apart, which is at least a round trip.
 const DISTANT_STAGGER_DIVISOR: u64 = 4;
-/// A replica that is stalled for this many election timeouts assumes that another one leads.
+/// A stalled replica forgets its leader after this many election timeouts without a heartbeat.
 const STALL_TIMEOUTS: u64 = 5;
 /// The election timeout doubles with each term that elects no leader, at most this many times.
-/// Votes are synced before they are sent, so on slow disks a fixed timeout would never elect one.
+/// Otherwise a timeout that is shorter than a round trip could keep interrupting elections.
 const DOUBLINGS_MAX: u64 = 4;
 
 /// The random part of an election timeout. It depends only on its arguments, so simulations can be
@@ -198,6 +199,7 @@ impl Consensus {
             is_witness: options.is_witness,
             suspicion: None,
             stalled_ticks: 0,
+            candidacy: None,
             last_led_term: hard.term.0,
             last_leader: NO_LEADER,
             recently_active: Vec::new(),
@@ -225,6 +227,7 @@ impl Consensus {
     fn reset_election_timeout(&mut self) {
         self.run_canaries();
         self.enforce_commit_gate();
+        self.track_candidacy();
         let raft = &self.node.raft;
         let is_following = raft.state == StateRole::Follower && raft.leader_id != NO_LEADER;
         let suspicion = self.suspicion.filter(|(term, _)| {
@@ -248,6 +251,45 @@ impl Consensus {
         let ticks = (self.base_ticks + more) << doublings;
         let ticks = usize::try_from(ticks).expect("ticks are bounded");
         self.node.raft.set_randomized_election_timeout(ticks);
+    }
+
+    fn track_candidacy(&mut self) {
+        let raft = &self.node.raft;
+        self.candidacy.take_if(|(term, _)| *term != raft.term);
+        match raft.state {
+            StateRole::Candidate => _ = self.candidacy.get_or_insert((raft.term, Vec::new())),
+            StateRole::PreCandidate => {}
+            StateRole::Follower | StateRole::Leader => self.candidacy = None,
+        }
+    }
+
+    /// Lets a vote count although the election has timed out, as it does whenever a voter takes
+    /// longer than the timeout to save its vote. Another election would only need more slow syncs.
+    ///
+    /// After the timeout raft-rs is a pre-candidate, and ignores real votes. Its term, its vote and
+    /// its log are still those with which it has asked for them, so it may be a candidate again.
+    fn resume_candidacy(&mut self, vote: &Raw) {
+        let is_vote = vote.get_msg_type() == MessageType::MsgRequestVoteResponse && !vote.reject;
+        let candidacy = self.candidacy.as_mut().filter(|(term, _)| is_vote && *term == vote.term);
+        let Some((_, voters)) = candidacy else { return };
+
+        let raft = &mut self.node.raft;
+        if raft.state == StateRole::PreCandidate {
+            assert_eq!((raft.term, raft.vote), (vote.term, self.id), "it has voted for itself");
+            raft.state = StateRole::Candidate;
+            raft.election_elapsed = 0;
+
+            // A pre-vote is not saved and binds nobody, so it must not count as a vote.
+            if !canary!("raft/pre-vote-counted-as-vote") {
+                raft.mut_prs().reset_votes();
+            }
+            for id in voters.iter().chain([&self.id]) {
+                raft.mut_prs().record_vote(*id, true);
+            }
+        }
+        if !voters.contains(&vote.from) {
+            voters.push(vote.from);
+        }
     }
 
     /// The extra ticks that make the followers of a lost leader campaign in the order of their ids.
@@ -317,6 +359,11 @@ impl Consensus {
 
     pub(crate) fn term(&self) -> Term {
         Term(self.node.raft.term)
+    }
+
+    /// The candidate that has this replica's vote in the current term, or 0.
+    pub(crate) fn vote(&self) -> ReplicaId {
+        ReplicaId(self.node.raft.vote)
     }
 
     pub(crate) fn leader(&self) -> Option<ReplicaId> {
@@ -419,11 +466,12 @@ impl Consensus {
         self.reset_election_timeout();
     }
 
-    /// Counts a tick on which messages were dropped because the log is stalled. After a while the
-    /// replica steps down and forgets its leader, since it could not have heard of a new one.
+    /// Counts a tick on which Raft takes no input. After a while without heartbeats, the replica
+    /// forgets its leader, which may be itself. A candidate has none, and keeps its candidacy.
     pub(crate) fn tick_stalled(&mut self) {
         self.stalled_ticks += 1;
-        if self.stalled_ticks == STALL_TIMEOUTS * self.base_ticks && !self.is_sole_voter() {
+        let is_late = self.stalled_ticks >= STALL_TIMEOUTS * self.stretched_ticks;
+        if is_late && self.leader().is_some() && !self.is_sole_voter() {
             self.step_down();
         }
     }
@@ -433,9 +481,9 @@ impl Consensus {
         self.stalled_ticks >= self.base_ticks
     }
 
-    /// Notes a heartbeat of the known leader that was not passed to Raft, because the log is
-    /// stalled.
-    pub(crate) fn hear_leader(&mut self) {
+    /// Notes a heartbeat that this leader has sent, or that this follower has answered, during a
+    /// stall.
+    pub(crate) fn note_heartbeat(&mut self) {
         self.node.raft.election_elapsed = 0;
         self.stalled_ticks = 0;
         self.suspicion = None;
@@ -466,13 +514,13 @@ impl Consensus {
 
     /// Becomes a follower with no known leader, in the same term.
     pub(crate) fn step_down(&mut self) {
-        self.follow(ReplicaId(NO_LEADER));
+        self.follow(self.term(), ReplicaId(NO_LEADER));
     }
 
-    /// Becomes a follower of `leader`, which must be known to lead the current term.
-    pub(crate) fn follow(&mut self, leader: ReplicaId) {
-        let term = self.node.raft.term;
-        self.node.raft.become_follower(term, leader.0);
+    /// Becomes a follower of `leader`, which must be known to lead `term`.
+    pub(crate) fn follow(&mut self, term: Term, leader: ReplicaId) {
+        assert!(term >= self.term(), "the term never decreases");
+        self.node.raft.become_follower(term.0, leader.0);
         self.reset_election_timeout();
     }
 
@@ -508,6 +556,8 @@ impl Consensus {
         {
             raw.log_term = self.log().term(raw.index).unwrap_or(raw.log_term);
         }
+
+        self.resume_candidacy(&raw);
 
         // A pre-vote request does not raise this replica's term, but raft-rs adopts the commit
         // index in it. That index may have been committed in the candidate's term, which can be
@@ -578,7 +628,6 @@ impl Consensus {
         };
         let entries = fresh.iter().map(payload).collect();
 
-        let term_and_vote = inner.hs().map(|hard| (Term(hard.term), ReplicaId(hard.vote)));
         let committed = inner.committed_entries().last().map(|entry| Index(entry.index));
         let read = |state: raft_rs::ReadState| (Index(state.index), state.request_ctx);
         let reads = inner.take_read_states().into_iter().map(read).collect();
@@ -589,17 +638,7 @@ impl Consensus {
         let snapshot = inner.snapshot().get_metadata().index;
         let snapshot = (snapshot > 0).then_some(Index(snapshot));
 
-        Some(Ready {
-            inner,
-            number,
-            term_and_vote,
-            first,
-            entries,
-            sends_now,
-            snapshot,
-            committed,
-            reads,
-        })
+        Some(Ready { inner, number, first, entries, sends_now, snapshot, committed, reads })
     }
 
     /// Hands `ready` back once its hard state is saved and its entries are in the log, durable or
@@ -616,6 +655,11 @@ impl Consensus {
         self.node.advance_append_async(ready.inner);
         self.reset_election_timeout();
         messages
+    }
+
+    /// The last entry that Raft knows to be durable.
+    pub(crate) fn persisted(&self) -> Index {
+        Index(self.node.raft.raft_log.persisted)
     }
 
     /// Reports that every `Ready` up to this number is durable.

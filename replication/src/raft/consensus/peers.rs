@@ -12,7 +12,7 @@ use crate::raft::message::Message;
 use crate::{Index, Options, PeerState, ReplicaId, Result};
 
 /// The limits on unacknowledged appends to a peer whose entries must be read from disk. These
-/// appends have the maximum size. Reading a full window of them in one step would delay heartbeats.
+/// appends have the maximum size, so a full window of them would hold much memory.
 const CATCHING_UP_MAX: usize = 16;
 const CATCHING_UP_LEN_MAX: usize = 4 << 20;
 
@@ -69,16 +69,31 @@ impl Consensus {
         Index(self.node.raft.prs().get(id.0).map_or(0, |progress| progress.matched))
     }
 
-    /// Whether every entry that this replica may send next is in memory. `sender` is a peer whose
-    /// acknowledgement is about to be handled, which may resume the appends to it.
-    pub(crate) fn sends_from_memory(&self, sender: Option<ReplicaId>) -> bool {
+    /// Sends the old entries that have been read for peers, and starts to read the next ones.
+    pub(crate) fn send_fetched(&mut self) {
+        if !self.log_mut().collect_fetched() {
+            return;
+        }
+
+        let own = self.id;
         let in_memory = self.log().first_in_memory();
-        !self.is_leader()
-            || self.node.raft.prs().iter().all(|(id, progress)| {
-                let keeps_up =
-                    progress.state == ProgressState::Replicate && progress.matched + 1 >= in_memory;
-                *id == self.id || keeps_up || progress.is_paused() && sender != Some(ReplicaId(*id))
-            })
+        let peers = if self.is_leader() { self.progress() } else { Vec::new() };
+        for peer in peers.into_iter().filter(|peer| peer.id.0 != own) {
+            let next = |consensus: &Self| Some(consensus.node.raft.prs().get(peer.id.0)?.next_idx);
+            while let Some(before) = next(self).filter(|next| *next < in_memory) {
+                self.node.raft.send_append(peer.id.0);
+                if next(self) == Some(before) {
+                    break;
+                }
+
+                // Nothing else would send the cached entries before the peer has answered.
+                if next(self) == Some(in_memory) {
+                    self.node.raft.send_append(peer.id.0);
+                }
+            }
+        }
+        self.log_mut().forget_fetched();
+        self.reset_election_timeout();
     }
 
     /// Forgets the match index of a peer whose log now ends at `last` and may differ anywhere.

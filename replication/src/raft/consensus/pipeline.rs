@@ -6,8 +6,9 @@
 //!
 //! A `Ready` *stalls* if the log cannot take its entries at once: too many writes are pending, the
 //! disk is full, or a conflicting suffix must be truncated while writes or an apply task are in
-//! flight. It is retried after every event. Until it succeeds Raft receives no messages, and the
-//! replica itself answers the heartbeats of its leader and fetches the snapshots that it offers.
+//! flight. It also stalls while a disk task saves its term and vote, truncates the log or installs
+//! its snapshot. It is retried after every event. Until it succeeds Raft receives no messages, and
+//! the replica itself exchanges heartbeats and fetches the snapshots that its leader offers.
 
 use std::collections::VecDeque;
 
@@ -15,6 +16,7 @@ use strandline_disk::canary;
 use strandline_engine::Index;
 
 use super::Ready;
+use crate::disk_task::Pending;
 use crate::raft::message::Message;
 use crate::raft::storage::log::Log;
 use crate::{ReplicaId, Result};
@@ -23,6 +25,8 @@ use crate::{ReplicaId, Result};
 #[derive(Default)]
 pub(crate) struct Pipeline {
     stalled: Option<Ready>,
+    /// The entry after which the log is being truncated for the stalled `Ready`.
+    truncation: Option<(u64, Pending<Result<()>>)>,
     /// Oldest first.
     unpersisted: VecDeque<Unpersisted>,
 }
@@ -56,7 +60,7 @@ impl Pipeline {
     /// Moves the entries of `ready` to the log, first truncating any that conflict. Returns `false`
     /// if some remain and the `Ready` has to stall.
     pub(crate) fn append(
-        &self,
+        &mut self,
         ready: &mut Ready,
         log: &mut Log,
         is_apply_idle: bool,
@@ -64,6 +68,8 @@ impl Pipeline {
         if ready.entries.is_empty() {
             return Ok(true);
         }
+
+        assert!(self.truncation.is_none(), "a `Ready` is not retried during its truncation");
 
         // An entry's index is its position in the WAL, so a gap would renumber the entries.
         assert!(ready.first <= log.last() + 1, "entry {} would leave a gap", ready.first);
@@ -75,10 +81,10 @@ impl Pipeline {
             // writes in flight, and the lock that an apply task holds. Every earlier `Ready` must
             // also be reported first: one that waited for a truncated entry would block all later
             // messages.
-            if !log.is_idle() || !self.is_empty() || !is_apply_idle {
-                return Ok(false);
+            if log.is_idle() && self.is_empty() && is_apply_idle {
+                self.truncation = Some((ready.first - 1, log.truncate(ready.first - 1)));
             }
-            log.truncate(ready.first - 1)?;
+            return Ok(false);
         }
 
         // The log may take only some of the entries. The retry must start after those, or it would
@@ -87,6 +93,18 @@ impl Pipeline {
             ready.first = log.last() + 1;
         }
         Ok(ready.entries.is_empty())
+    }
+
+    /// Completes a truncation whose task has ended.
+    pub(crate) fn finish_truncation(&mut self, log: &mut Log) -> Result<()> {
+        if let Some((last, truncation)) = &self.truncation
+            && let Some(result) = truncation.take()
+        {
+            result?;
+            log.finish_truncation(*last);
+            self.truncation = None;
+        }
+        Ok(())
     }
 
     /// Holds `messages` back until the log is durable up to `last`.

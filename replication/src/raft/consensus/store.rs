@@ -68,13 +68,14 @@ impl Storage for Store {
         }
 
         let len_max = max_size.into().unwrap_or(u64::MAX);
-        match self.log.entries(low, high, len_max) {
-            Ok(payloads) if !payloads.is_empty() => {
-                let entries = (low..).zip(payloads);
+        match self.log.entries_for_peer(low, high, len_max) {
+            None => Err(StorageError::LogTemporarilyUnavailable.into()),
+            // Unreadable entries are treated as trimmed, so the peer gets a snapshot.
+            Some(payloads) if payloads.is_empty() => Err(StorageError::Compacted.into()),
+            Some(payloads) => {
+                let entries = (low..high).zip(payloads);
                 Ok(entries.map(|(index, payload)| self.entry(index, payload)).collect())
             }
-            // Unreadable entries are treated as trimmed, so the peer gets a snapshot.
-            _ => Err(StorageError::Compacted.into()),
         }
     }
 

@@ -107,7 +107,7 @@ impl Consensus {
         match (entry.get_entry_type(), entry.data.is_empty()) {
             (_, true) => Some(self.generated_entry(&entry)),
             (EntryType::EntryNormal, false) => Some(entry.data),
-            _ => self.log().entries(entry.index, entry.index + 1, 0).ok()?.into_iter().next(),
+            _ => self.log().entries_for_peer(entry.index, entry.index + 1, 0)?.into_iter().next(),
         }
     }
 

@@ -98,9 +98,6 @@ pub(crate) struct TaskResult {
     pub(crate) has_advanced: bool,
     /// The membership entries that were applied, in log order.
     pub(crate) changes: Vec<MembershipEntry>,
-    /// Whether the group has stopped needing the voters that the last change removed. See
-    /// [`ApplyTracker::former`].
-    pub(crate) has_retired_former: bool,
     pub(crate) error: Option<strandline_engine::Error>,
 }
 
@@ -276,7 +273,11 @@ impl ApplyTracker {
             log.last()
         );
 
-        let is_in_memory = !is_stalled && self.applied.0 + 1 >= log.first_in_memory();
+        // The task reads from the WAL, and the sizes come from Raft's cache.
+        let next = self.applied.0 + 1;
+        let is_in_memory = !is_stalled
+            && next >= log.first_in_memory()
+            && self.db.log().is_in_memory(strandline_wal::Lsn(next));
         let is_predictable = is_in_memory && !log.has_slow_entry_after(self.applied.0);
         let unapplied_len = is_predictable.then(|| log.bytes_after(self.applied.0));
         let ticket = Arc::new(());
@@ -323,6 +324,15 @@ impl ApplyTracker {
         }
     }
 
+    /// Whether the finished task has applied a membership entry, or has ended the need for the
+    /// [former](Self::former) voters.
+    pub(crate) fn has_changed_members(&self) -> bool {
+        matches!(self.task, TaskState::Finished(_)) && {
+            let shared = self.shared.lock();
+            !shared.applied_changes.is_empty() || shared.has_retired_former
+        }
+    }
+
     /// Takes the result of the finished task and updates the view of the applied state.
     pub(crate) fn take_result(&mut self) -> Option<TaskResult> {
         let TaskState::Finished(error) = &mut self.task else { return None };
@@ -333,7 +343,7 @@ impl ApplyTracker {
         if result.has_advanced {
             let mut shared = self.shared.lock();
             result.changes = std::mem::take(&mut shared.applied_changes);
-            result.has_retired_former = std::mem::take(&mut shared.has_retired_former);
+            shared.has_retired_former = false;
             drop(shared);
             self.reload();
         }

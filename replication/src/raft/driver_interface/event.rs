@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    Applied, ApplyTask, Envelope, Index, MembershipChange, Refusal, ReplicaId, Role, Term,
+    Applied, ApplyTask, DiskDone, DiskTask, Envelope, Index, MembershipChange, Refusal, ReplicaId,
+    Role, Term,
 };
 
 /// An input to a replica.
@@ -35,6 +36,8 @@ pub enum Event {
     LogMoved,
     /// The task from [`Output::apply`] has run.
     Applied(Applied),
+    /// The oldest unreported task from [`Output::disk_tasks`] has run.
+    DiskDone(DiskDone),
     /// This peer has closed its connection, so its process has probably exited. If it is the
     /// leader, an election starts without waiting for the full timeout.
     Lost(ReplicaId),
@@ -68,6 +71,9 @@ pub struct Output {
     /// Committed entries to apply. The driver must take the task, run it on any thread and report
     /// the result with [`Event::Applied`].
     pub apply: Option<ApplyTask>,
+    /// Work that may wait for the disk. The driver must take the tasks, run them in this order on
+    /// any thread, and report each result with [`Event::DiskDone`].
+    pub disk_tasks: Vec<DiskTask>,
 }
 
 /// The result of a request, or a change in the replica.

@@ -88,10 +88,20 @@ impl Status {
     /// The best target for a leadership transfer: the most up-to-date voter that is active and
     /// whose state is intact. Witnesses are excluded, and voters with disk space are preferred.
     pub fn successor(&self) -> Option<&PeerStatus> {
+        self.successor_among(|_| true)
+    }
+
+    /// Like [`successor`](Self::successor), for the peers that pass `is_fit`.
+    pub(crate) fn successor_among(
+        &self,
+        is_fit: impl Fn(&PeerStatus) -> bool,
+    ) -> Option<&PeerStatus> {
         // The peers include members that are being removed.
         let stays =
             |id| self.membership.get(id).is_some_and(|member| member.role == MemberRole::Voter);
-        let may_lead = |peer: &&PeerStatus| peer.is_active && !peer.is_corrupt && stays(peer.id);
+        let may_lead = |peer: &&PeerStatus| {
+            peer.is_active && !peer.is_corrupt && stays(peer.id) && is_fit(peer)
+        };
         self.peers.iter().filter(may_lead).max_by_key(|peer| (!peer.is_disk_full, peer.matched))
     }
 }

@@ -26,9 +26,10 @@
 //! # What a replica knows after a restart
 //!
 //! Raft does not save its commit index. The replica therefore writes its newest committed entry to
-//! the file `commit-point` on every tick, without a sync. [`sync_commit_point`] makes it durable
+//! the file `commit-point` after every tick, without a sync. [`sync_commit_point`] makes it durable
 //! from another thread. The file is only evidence: it never makes the replica apply an entry, and
-//! a missing, old or damaged one cannot report a conflict that does not exist.
+//! a missing, old or damaged one cannot report a conflict that does not exist. A log that does not
+//! reach the recorded entry when the replica opens has lost entries (see `replica/open.rs`).
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -38,6 +39,7 @@ use serde::{Deserialize, Serialize};
 use strandline_disk::{Disk, File, OpenMode, canary};
 use strandline_engine::{GroupId, Index};
 
+use crate::disk_task::Pending;
 use crate::ids::NodeId;
 use crate::raft::applied_state::terms::{Terms, UNKNOWN_MARK};
 use crate::raft::core::Core;
@@ -50,7 +52,7 @@ use crate::{Result, Term};
 pub(crate) const SEED_TERM_GAP: u64 = 1_000_000;
 
 /// The name of the file in the group's directory. `docs/format/hard-state.md` has its format.
-const COMMIT_POINT_FILE: &str = "commit-point";
+pub const COMMIT_POINT_FILE: &str = "commit-point";
 const MAGIC: [u8; 4] = *b"SLCP";
 const VERSION: u32 = 1;
 const LEN: usize = 36;
@@ -122,6 +124,13 @@ pub enum Comparison {
 }
 
 impl CommitPoint {
+    /// The conflict between `node`, which has this entry of `group`, and a member that
+    /// [differs](Comparison::Differs).
+    pub fn conflict(self, group: GroupId, node: NodeId, other: (NodeId, Term)) -> Conflict {
+        let index = Index(self.index);
+        Conflict { group, index, own: (node, self.term), other, committed: index }
+    }
+
     fn encode(self) -> [u8; LEN] {
         let mut bytes = [0; LEN];
         bytes[0..4].copy_from_slice(&MAGIC);
@@ -174,6 +183,23 @@ pub fn stored_commit_point(
     }
 }
 
+/// Returns whether that file is missing or corrupt, so that the replica may have committed entries
+/// which nothing names. A replica that has never seen a commit has a blank file instead.
+///
+/// # Errors
+///
+/// Fails if the disk fails.
+pub fn has_lost_commit_point(disk: &dyn Disk, dir: &Path, group: GroupId) -> Result<bool> {
+    let file = match open_stored(disk, dir, group, OpenMode::Read) {
+        Err(error) if error.is_not_found() => return Ok(true),
+        file => file?,
+    };
+
+    let mut bytes = [0; LEN];
+    file.read_at(&mut bytes, 0)?;
+    Ok(bytes != [0; LEN] && CommitPoint::read(&*file)?.is_none())
+}
+
 /// Lets that commit point survive a power failure. A driver calls this at intervals, on a thread
 /// for which no write waits.
 ///
@@ -184,6 +210,8 @@ pub fn sync_commit_point(disk: &dyn Disk, dir: &Path, group: GroupId) -> Result<
     Ok(open_stored(disk, dir, group, OpenMode::Write)?.sync()?)
 }
 
+type Written = (Option<Arc<dyn File>>, Option<CommitPoint>);
+
 /// Remembers the newest committed entry, and compares the histories of peers with it.
 pub(crate) struct HistoryGuard {
     path: PathBuf,
@@ -191,6 +219,8 @@ pub(crate) struct HistoryGuard {
     file: Option<Arc<dyn File>>,
     /// The content of the file. It can be ahead of Raft after a restart.
     recorded: Option<CommitPoint>,
+    /// The write in progress. It returns the file, and the new content if it has succeeded.
+    write: Option<Pending<Written>>,
 }
 
 impl HistoryGuard {
@@ -199,16 +229,45 @@ impl HistoryGuard {
         let path = group_dir.join(COMMIT_POINT_FILE);
         let file = open_or_create(disk, &path);
         let recorded = file.as_deref().and_then(|file| CommitPoint::read(file).ok()?);
-        Self { path, file, recorded }
+        Self { path, file, recorded, write: None }
     }
 
-    /// Writes the newest committed entry to the file, if it has changed.
-    pub(crate) fn record(&mut self, core: &Core, disk: &dyn Disk) {
+    /// The entry in the file. It was durable in this replica's log when it was recorded.
+    pub(crate) fn recorded(&self) -> Option<CommitPoint> {
+        self.recorded
+    }
+
+    /// Starts to write the newest committed entry to the file, if it has changed and no write is in
+    /// progress.
+    pub(crate) fn record(&mut self, core: &Core, disk: &Arc<dyn Disk>) {
+        if let Some((file, point)) = Pending::take_from(&mut self.write) {
+            self.file = file;
+            self.recorded = point.or(self.recorded);
+        }
+        if self.write.is_none()
+            && let Some(write) = self.next_write(core, disk)
+        {
+            self.write = Some(core.tasks.run(write));
+        }
+    }
+
+    /// Like [`record`](Self::record), but writes on this thread. The driver must run no more tasks.
+    pub(crate) fn record_before_close(&self, core: &Core, disk: &Arc<dyn Disk>) {
+        if let Some(write) = self.next_write(core, disk) {
+            write();
+        }
+    }
+
+    fn next_write(
+        &self,
+        core: &Core,
+        disk: &Arc<dyn Disk>,
+    ) -> Option<impl FnOnce() -> Written + use<>> {
         // An entry that is not durable may be missing after a crash, and would then prove nothing.
-        let Some(point) = committed_up_to(core, Index(core.log().durable())) else { return };
+        let point = committed_up_to(core, Index(core.log().durable()))?;
         let is_known = self.held(core).is_some_and(|held| held.index >= point.index);
         if is_known || canary!("raft/commit-point-not-recorded") {
-            return;
+            return None;
         }
 
         // A leader may replace an uncommitted entry. If the file named one, the replica would take
@@ -219,13 +278,16 @@ impl HistoryGuard {
             point.index
         );
 
-        if self.file.is_none() {
-            self.file = open_or_create(disk, &self.path);
-        }
-        // A disk that really fails also fails the log, which stops the replica.
-        if self.file.as_ref().is_some_and(|file| file.write_at(&point.encode(), 0).is_ok()) {
-            self.recorded = Some(point);
-        }
+        let file = self.file.clone();
+        let disk = Arc::clone(disk);
+        let path = self.path.clone();
+        Some(move || {
+            let file = file.or_else(|| open_or_create(&*disk, &path));
+            // A disk that really fails also fails the log, which stops the replica.
+            let is_written =
+                file.as_ref().is_some_and(|file| file.write_at(&point.encode(), 0).is_ok());
+            (file, is_written.then_some(point))
+        })
     }
 
     /// The commit point in the file, if the log still has that entry with the same term.
@@ -371,6 +433,23 @@ mod tests {
 
     use super::*;
     use crate::raft::replica::tests::{parts, sole_leader};
+
+    #[test]
+    fn a_missing_or_corrupt_commit_point_is_lost_but_a_blank_one_is_not() {
+        let disk = SimulatedDisk::new(1);
+        let dir = Path::new("/node");
+        let is_lost = || has_lost_commit_point(&*disk, dir, GroupId::FIRST).unwrap();
+        disk.create_dir_all(&GroupId::FIRST.dir(dir)).unwrap();
+        assert!(is_lost());
+
+        let guard = HistoryGuard::open(&*disk, &GroupId::FIRST.dir(dir));
+        assert!(!is_lost());
+        let point = CommitPoint { index: 300, term: Term(4), mark: 7 };
+        guard.file.unwrap().write_at(&point.encode(), 0).unwrap();
+        assert!(!is_lost());
+        disk.flip_bit(&guard.path, 70);
+        assert!(is_lost());
+    }
 
     #[test]
     fn a_synced_commit_point_survives_a_power_cut_and_a_damaged_one_is_ignored() {

@@ -76,7 +76,7 @@ use crate::raft::consensus::Progress;
 use crate::raft::core::Core;
 use crate::raft::election_rules::{self as rules, Admission, CandidateLog};
 use crate::raft::message::{Body, Message, VoteKind};
-use crate::{Output, RecoveryStatus, ReplicaId, Result, Term};
+use crate::{Output, RecoveryStatus, ReplicaId, Term};
 
 /// A peer counts as recovering for this many election timeouts after its last probe.
 const PROBE_VALID_TIMEOUTS: u64 = 2;
@@ -121,11 +121,9 @@ fn needs_probes(core: &Core) -> bool {
     is_recovering(core) || core.has_lost_membership_change()
 }
 
-fn finish_recovery(core: &mut Core) -> Result<()> {
+fn finish_recovery(core: &mut Core) {
     if is_recovering(core) {
-        core.hard_state.save(core.hard_state.get().recovered())
-    } else {
-        Ok(())
+        core.hard_state.save(core.hard_state.get().recovered());
     }
 }
 
@@ -255,17 +253,12 @@ impl Rejoin {
     }
 
     /// Handles an expected answer from the leader of `term`, whose log ends at `last`.
-    pub(crate) fn receive_leader_answer(
-        &mut self,
-        core: &mut Core,
-        term: Term,
-        last: Index,
-    ) -> Result<()> {
+    pub(crate) fn receive_leader_answer(&mut self, core: &mut Core, term: Term, last: Index) {
         // Under load, later answers would keep moving the target.
         if term >= core.consensus.term() && self.target.is_none_or(|(known, _)| known != term) {
             self.target = Some((term, last));
         }
-        self.finish_if_caught_up(core)
+        self.finish_if_caught_up(core);
     }
 
     /// Inspects a message on its way to Raft, and returns whether it may pass (rule 3). Remembers a
@@ -294,28 +287,26 @@ impl Rejoin {
     }
 
     /// Records that the log durably matches that of the leader of `term` up to `last`.
-    pub(crate) fn acknowledge(&mut self, core: &mut Core, term: Term, last: Index) -> Result<()> {
+    pub(crate) fn acknowledge(&mut self, core: &mut Core, term: Term, last: Index) {
         let known = self.acknowledged.filter(|(known, _)| *known == term);
         self.acknowledged = Some((term, known.map_or(last, |(_, known)| known.max(last))));
-        self.finish_if_caught_up(core)
+        self.finish_if_caught_up(core);
     }
 
-    fn finish_if_caught_up(&self, core: &mut Core) -> Result<()> {
-        match (self.target, self.acknowledged) {
-            (Some(target), Some(acknowledged)) if rules::has_caught_up(target, acknowledged) => {
-                finish_recovery(core)
-            }
-            _ => Ok(()),
+    fn finish_if_caught_up(&self, core: &mut Core) {
+        if let Some((target, acknowledged)) = self.target.zip(self.acknowledged)
+            && rules::has_caught_up(target, acknowledged)
+        {
+            finish_recovery(core);
         }
     }
 
     /// Ends the recovery if this replica is the leader. Call this before appending its first entry.
-    pub(crate) fn finish_if_leader(&mut self, core: &mut Core) -> Result<()> {
-        if !core.consensus.is_leader() {
-            return Ok(());
+    pub(crate) fn finish_if_leader(&mut self, core: &mut Core) {
+        if core.consensus.is_leader() {
+            self.elected_in = core.consensus.term();
+            finish_recovery(core);
         }
-        self.elected_in = core.consensus.term();
-        finish_recovery(core)
     }
 
     /// Writes the candidate's incarnation into vote requests and votes. This must happen before the

@@ -26,10 +26,11 @@
 
 use strandline_engine::{Engine, Entry, Index};
 
+use crate::disk_task::Pending;
 use crate::raft::applied_state::machine::Shared;
 use crate::raft::core::Core;
 use crate::raft::message::SnapshotBody;
-use crate::{MemberRole, Membership, Output, ReplicaId, Result, Role, Term};
+use crate::{HardState, MemberRole, Membership, Options, Output, ReplicaId, Result, Role, Term};
 
 /// The bytes scrubbed per tick after a peer could not use a snapshot from this replica.
 const URGENT_SCRUB_LEN: u64 = 128 << 10;
@@ -42,9 +43,11 @@ const WAIT_TIMEOUTS: u64 = 20;
 pub(crate) struct StateRepair {
     /// Ticks since the corruption was found, or since this replica last stepped down over it.
     corrupt_ticks: u64,
-    /// The number of urgent scrub passes that remain. The replica runs them on its own ticks,
+    /// The number of urgent scrub passes that remain. The replica starts their steps on its ticks,
     /// without waiting for the store's background scrub.
     urgent_passes: u8,
+    /// The running step of such a pass, which returns whether the pass has ended.
+    scrub: Option<Pending<bool>>,
     replaced: u64,
 }
 
@@ -72,14 +75,14 @@ fn has_source(membership: &Membership, id: ReplicaId) -> bool {
 pub(crate) fn check_opened(
     db: &Engine,
     shared: &Shared,
-    id: ReplicaId,
-    current_term: Term,
+    options: &Options,
+    HardState { id, term: current_term, .. }: HardState,
 ) -> Result<Option<(String, bool)>> {
     let Some(corruption) = db.corruption() else { return Ok(None) };
     let mut shared = shared.lock();
     // Without the manifest the membership comes from the options, and may be long outdated.
     let lacks_membership = db.machine_state().is_empty();
-    if !lacks_membership && !has_source(&shared.membership, id) {
+    if options.is_only_replica || !lacks_membership && !has_source(&shared.membership, id) {
         return Err(corruption.into());
     }
 
@@ -154,6 +157,16 @@ impl StateRepair {
         true
     }
 
+    fn continue_scrub(&mut self, core: &Core) {
+        if Pending::take_from(&mut self.scrub) == Some(true) {
+            self.urgent_passes = self.urgent_passes.saturating_sub(1);
+        }
+        if self.urgent_passes > 0 && self.scrub.is_none() {
+            let db = core.engine().clone();
+            self.scrub = Some(core.tasks.run(move || db.scrub_tables(URGENT_SCRUB_LEN)));
+        }
+    }
+
     /// Does the work of one tick:
     ///
     /// - With an intact state, it continues an urgent scrub, if there is one.
@@ -167,9 +180,7 @@ impl StateRepair {
         output: &mut Output,
     ) -> Option<Resign> {
         if !core.apply_tracker.is_corrupt() {
-            if self.urgent_passes > 0 && core.engine().scrub_tables(URGENT_SCRUB_LEN) {
-                self.urgent_passes -= 1;
-            }
+            self.continue_scrub(core);
             return None;
         }
         let ticks = self.corrupt_ticks;

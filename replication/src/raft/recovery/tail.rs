@@ -23,8 +23,7 @@ use strandline_engine::{Entry, Index};
 
 use super::Next;
 use crate::raft::core::Core;
-use crate::raft::storage::hard_state::NO_VOTE;
-use crate::{HardState, RecoveryStatus, Result, Term};
+use crate::{RecoveryStatus, Result, Term};
 
 /// The tail is fetched after this many election timeouts without a leader.
 const LEADERLESS_TIMEOUTS: u64 = 20;
@@ -49,25 +48,18 @@ impl TailRepair {
     }
 
     /// Asks for a restart of Raft once the fetched entries are durable.
-    pub(crate) fn tick(&mut self, core: &mut Core) -> Result<Next> {
+    pub(crate) fn tick(&mut self, core: &mut Core) -> Next {
         if core.consensus.leader().is_some() {
             self.longest = Index(0);
         }
         let log = core.log();
         if !self.has_new_entries || !log.is_idle() || !core.apply_tracker.is_idle() {
-            return Ok(Next::Continue);
+            return Next::Continue;
         }
 
-        // The fetched entries can have a term that this replica has never seen. Raft must not start
-        // with a term below that of its last entry. The saved vote belongs to the older term.
-        let term = log.term(log.last()).map_or(Term(0), Term);
-        let state = core.hard_state.get();
-        if state.term < term {
-            core.hard_state.save(HardState { term, vote: NO_VOTE, ..state })?;
-        }
         *self = Self::default();
         core.reset_leaderless_ticks();
-        Ok(Next::RestartRaft)
+        Next::RestartRaft
     }
 
     /// The half-open range to fetch now, if any. It starts at the last local entry.
@@ -105,6 +97,14 @@ impl TailRepair {
         }
 
         assert_eq!(first, last.max(1), "a fetched tail starts at the end of the log");
+
+        // The fetched entries can have a term that this replica has never seen. That term is saved
+        // first, and the entries are fetched again. After a crash in the other order, the hard
+        // state would be older than the log, and would count as outdated.
+        if Term(term) > core.hard_state.get().term {
+            core.consensus.raise_term(Term(term));
+            return Ok(());
+        }
 
         // The first entry is the overlap, which the log already has. An empty log has no overlap.
         if first == last {

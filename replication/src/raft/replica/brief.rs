@@ -1,10 +1,10 @@
-//! Recognizes the steps that never wait for the disk.
+//! Recognizes the steps that are short and cannot change the replica's role.
 //!
-//! A step can sync the term and vote, truncate the log, read old entries for a slow peer, or handle
-//! a snapshot. None of that happens while one leader replicates new entries to peers that keep up.
-//! A driver may run such *brief* steps on a thread that must not block, which saves the handoff to
-//! the group's own thread. It asks through `GroupMember::is_brief`. A wrong answer here delays that
-//! thread, but cannot change what the replica decides.
+//! No step waits for the disk. But an election, a repair or a snapshot makes a step call into many
+//! other parts, which take locks and complete requests. None of that happens while one leader
+//! replicates new entries. A driver may run such *brief* steps on a client's or a connection's
+//! thread, which saves the handoff to the group's own thread. It asks through
+//! `GroupMember::is_brief`. A wrong answer here cannot change what the replica decides.
 
 use bytes::Bytes;
 use strandline_engine::{Entry, EntryKind, Index};
@@ -22,12 +22,11 @@ impl RaftReplica {
             && self.is_active()
             && core.consensus.leader().is_some()
             && core.recovery_status() == RecoveryStatus::Normal
-            && !core.pipeline.is_stalled()
+            && !core.is_stalled()
             && !core.log().has_membership_entries()
             && core.apply_tracker.former().members.is_empty()
             && !core.apply_tracker.is_corrupt()
             && !self.log_repair.is_log_corrupt()
-            && core.consensus.sends_from_memory(None)
     }
 
     /// Whether a [steady](Self::is_steady) replica handles this message in a brief step.
@@ -43,14 +42,11 @@ impl RaftReplica {
             Body::Append { previous, entries, .. } => {
                 previous.0 == core.log().last() && !entries.iter().any(changes_membership)
             }
-            // The appends to a peer with a full disk stay paused, so no entries are read for it.
-            Body::HeartbeatAnswer { .. } if self.full_disks.keeps_paused(core, envelope.from) => {
-                true
-            }
-            Body::Appended { .. } | Body::HeartbeatAnswer { .. } => {
-                core.consensus.sends_from_memory(Some(envelope.from))
-            }
-            Body::Heartbeat { .. } | Body::ReadRequest { .. } | Body::ReadAnswer { .. } => true,
+            Body::Appended { .. }
+            | Body::Heartbeat { .. }
+            | Body::HeartbeatAnswer { .. }
+            | Body::ReadRequest { .. }
+            | Body::ReadAnswer { .. } => true,
             _ => false,
         }
     }

@@ -16,7 +16,7 @@ use crate::raft::core::Core;
 use crate::raft::read::lease::Lease;
 use crate::raft::recovery::rejoin;
 use crate::raft::recovery::state::StateRepair;
-use crate::{MemberRole, ReplicaId};
+use crate::{Body, MemberRole, Output, ReplicaId, Role};
 
 /// A witness campaigns after this many election timeouts without a leader.
 const WITNESS_WAIT_TIMEOUTS: u64 = 2;
@@ -55,13 +55,20 @@ pub(super) fn is_unsynced_sole_voter(core: &Core) -> bool {
 }
 
 /// Starts a leadership transfer, if this replica leads and `to` is a voter with a state.
-pub(super) fn transfer(core: &mut Core, lease: &mut Lease, to: ReplicaId) {
+pub(super) fn transfer(core: &mut Core, lease: &mut Lease, to: ReplicaId, output: &mut Output) {
     let member = core.apply_tracker.membership().get(to);
     let can_lead = member.is_some_and(|member| member.role == MemberRole::Voter);
-    if can_lead && core.consensus.is_leader() && !core.pipeline.is_stalled() {
-        // The lease must end before any follower learns that it may vote.
-        lease.give_up(core.consensus.term());
+    if !can_lead || core.visible_role().0 != Role::Leader {
+        return;
+    }
+
+    // The lease must end before any follower learns that it may vote.
+    lease.give_up(core.consensus.term());
+    if !core.is_stalled() {
         core.consensus.transfer(to);
+    } else if to != core.id() && core.consensus.matched(to).0 >= core.log().last() {
+        // Raft sends nothing during a stall, and the stall may be the reason for this transfer.
+        core.send(to, Body::TimeoutNow, output);
     }
 }
 

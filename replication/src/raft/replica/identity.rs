@@ -51,12 +51,14 @@ pub(super) struct Identity {
     pub(super) assignment: Option<Assignment>,
     pub(super) is_fenced: bool,
     has_appended_seed_entry: bool,
+    /// Whether a change is being saved, and Raft has yet to restart with it.
+    pub(super) is_restarting: bool,
 }
 
 impl Identity {
     pub(super) fn participation(&self, core: &Core) -> Participation {
         let state = core.hard_state.get();
-        if self.assignment.is_some() || state.must_seed {
+        if self.assignment.is_some() || state.must_seed || self.is_restarting {
             Participation::Changing
         } else if state.is_dormant {
             Participation::Dormant
@@ -72,12 +74,12 @@ impl Identity {
     pub(super) fn advance(&mut self, core: &mut Core) -> Result<Next> {
         // Raft can restart only from a durable log and with an idle apply tracker. This wait also
         // makes the seed's entry durable before step 3 declares it committed.
-        if !core.log().is_idle() || !core.apply_tracker.is_idle() || core.pipeline.is_stalled() {
+        if !core.log().is_idle() || !core.apply_tracker.is_idle() || core.is_stalled() {
             return Ok(Next::Continue);
         }
         if let Some(assignment) = self.assignment.take() {
             self.has_appended_seed_entry = false;
-            take_id(core, assignment)?;
+            take_id(core, assignment);
             return Ok(Next::RestartRaft);
         }
         let state = core.hard_state.get();
@@ -94,7 +96,7 @@ impl Identity {
         let committed = Index(core.log().last());
         assert!(core.log().is_membership(committed.0), "a seed's log ends with its new membership");
         let committed_in = state.term;
-        core.hard_state.save(HardState { must_seed: false, committed, committed_in, ..state })?;
+        core.hard_state.save(HardState { must_seed: false, committed, committed_in, ..state });
         Ok(Next::RestartRaft)
     }
 }
@@ -103,21 +105,21 @@ impl Identity {
 ///
 /// The vote and the recovery status are reset. Under its new id the replica has neither voted nor
 /// acknowledged entries, so it cannot have lost any.
-fn take_id(core: &mut Core, Assignment { id, is_seed }: Assignment) -> Result<()> {
+fn take_id(core: &mut Core, Assignment { id, is_seed }: Assignment) {
     assert!(!core.consensus.is_leader(), "a leader steps down before it forgets its vote");
 
     let HardState { cluster, directory, term, open_count, .. } = core.hard_state.get();
     let term = Term(term.0 + if is_seed { SEED_TERM_GAP } else { 0 });
     let blank = HardState { must_seed: is_seed, ..HardState::default() };
-    core.hard_state.save(HardState { cluster, id, directory, term, open_count, ..blank })?;
+    core.hard_state.save(HardState { cluster, id, directory, term, open_count, ..blank });
     core.options.id = id;
-    Ok(())
 }
 
 /// Sets the members that apply until the log records a membership. Does nothing if a membership is
-/// known or a task is being applied.
+/// known or a task is running.
 pub(super) fn assume_members(core: &mut Core, members: &[Member]) -> Result<()> {
-    if !core.apply_tracker.is_idle() || !core.apply_tracker.membership().members.is_empty() {
+    let is_known = !core.apply_tracker.membership().members.is_empty();
+    if is_known || !core.apply_tracker.is_idle() || core.is_waiting() {
         return Ok(());
     }
     core.apply_tracker.assume_members(members);

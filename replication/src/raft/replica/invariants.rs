@@ -12,6 +12,7 @@
 //! | Raft restarts | its term and commit index do not fall | it starts from what is on the disk |
 //! | the log is stalled | `committed <= last` | Raft counts entries that the log has not taken |
 //! | the log is corrupt | the bounds of `flushed` and `last` | it may be known only in part |
+//! | an exclusive disk task runs | the bounds of `flushed` and `durable` | it may be replacing the log |
 //! | the state is corrupt | the bounds of `flushed` | its manifest may be lost |
 //!
 //! The saved term has no exception. A replica keeps it even when it takes a new id.
@@ -54,7 +55,7 @@ impl Invariants {
 
         let last = Index(core.log().last());
         assert!(
-            committed <= last || core.pipeline.is_stalled() || is_log_corrupt,
+            committed <= last || core.is_stalled() || is_log_corrupt,
             "entry {committed} is committed, but the log ends at {last}"
         );
     }
@@ -78,7 +79,7 @@ pub(super) fn assert_keeps_committed(core: &Core, ready: &Ready) {
 /// Asserts that the hard state and the log contain what a message of Raft promises to `to`. The
 /// pipeline then holds an acknowledgement back until the log is durable.
 pub(super) fn assert_may_send(core: &Core, to: ReplicaId, message: &Message) {
-    let saved = core.hard_state.get();
+    let saved = core.hard_state.durable();
     let term = message.term;
 
     // Once a later term is saved, the replica can never vote in `term` again.
@@ -109,7 +110,7 @@ pub(super) fn assert_may_send(core: &Core, to: ReplicaId, message: &Message) {
 
 /// Asserts the order of the indexes in the store. This takes locks that other threads use.
 pub(super) fn assert_store(core: &Core, is_log_corrupt: bool) {
-    if is_log_corrupt {
+    if is_log_corrupt || core.is_waiting() {
         return;
     }
 

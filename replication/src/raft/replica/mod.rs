@@ -1,7 +1,7 @@
 //! The replica: it routes each event to the part that handles it, then carries out the effects.
 //!
 //! ```text
-//! event -> Raft -> Ready:      sync the term and vote, append entries without waiting,
+//! event -> Raft -> Ready:      have the term and vote saved, append entries without waiting,
 //!                              send the messages that need not wait for the disk
 //!          entries durable:    tell Raft, send the messages that waited
 //!          entries committed:  hand the driver an apply task
@@ -17,8 +17,8 @@
 //! this replica's and validates the message. It then diverts or drops the message if the log is
 //! corrupt or stalled. Finally, `dispatch` applies the rules for leases and for lost entries.
 //!
-//! The log is *stalled* while it cannot take entries that Raft has accepted, for example on a full
-//! disk. To *restart Raft* is to rebuild the raft-rs node from the disk, without reopening the
+//! The replica is *stalled* while its log cannot take entries that Raft has accepted, for example on
+//! a full disk, and while it *waits* for an exclusive disk task (see `stall`). To *restart Raft* is to rebuild the raft-rs node from the disk, without reopening the
 //! store. `raft/mod.rs` defines the other terms.
 
 mod brief;
@@ -32,12 +32,13 @@ mod proposal;
 mod reconfigure;
 pub(crate) mod restored;
 mod space;
+mod stall;
 mod timeout;
 
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_disk::{Disk, canary};
+use strandline_disk::{Disk, blocking, canary};
 use strandline_engine::{Engine, Index, StateMachine};
 
 use self::identity::{Assignment, Identity};
@@ -45,32 +46,35 @@ use self::invariants::Invariants;
 use self::lag::LagLimit;
 use self::monitor::Monitor;
 use self::space::FullDisks;
+use self::stall::Stall;
+use crate::disk_task::Pending;
 use crate::raft::consensus::validate::validate;
 use crate::raft::consensus::{Progress, Ready};
 use crate::raft::core::Core;
 use crate::raft::message::{Body, Message, READ_CONTEXT_LEN, SnapshotBody, batching};
 use crate::raft::read::{self, Reads};
+use crate::raft::recovery::Next;
 use crate::raft::recovery::history::{self, CommitPoint, Comparison, HistoryGuard};
 use crate::raft::recovery::log::LogRepair;
 use crate::raft::recovery::rejoin::Rejoin;
 use crate::raft::recovery::state::{Resign, StateRepair};
 use crate::raft::recovery::tail::TailRepair;
-use crate::raft::recovery::{self, Next};
-use crate::raft::snapshot::receive::{Installed, Receiver};
+use crate::raft::snapshot::receive::{Arrival, Installed, Receiver};
 use crate::raft::snapshot::retention::Retention;
 use crate::raft::snapshot::send::{ChunkRequest, Sender};
 use crate::raft::storage::hard_state::NO_VOTE;
+use crate::raft::storage::log::Log;
 use crate::{
-    Envelope, Error, Event, HardState, Member, MemberRole, Options, Outcome, Output, Participation,
-    PeerStatus, RecoveryStatus, Refusal, ReplicaId, Result, SetAside, Status, Term,
+    DiskTask, Envelope, Error, Event, HardState, Member, MemberRole, Options, Outcome, Output,
+    Participation, PeerStatus, RecoveryStatus, Refusal, Repairs, ReplicaId, Result, Role, Status,
+    Term,
 };
 
 /// One replica of a store. See the [crate documentation](crate) for how to drive it.
 pub struct RaftReplica {
     core: Core,
     identity: Identity,
-    /// The unusable directory that was replaced when the replica was opened.
-    set_aside: Option<SetAside>,
+    repairs: Repairs,
     lag_limit: LagLimit,
     full_disks: FullDisks,
     reads: Reads,
@@ -88,8 +92,11 @@ pub struct RaftReplica {
     /// The store's number of scrub passes when the hard state was last scrubbed.
     hard_state_scrub_passes: u64,
     hard_state_scrubbed_us: u64,
-    /// The hard state that the canary `raft/vote-answered-before-sync` saves one step too late.
-    unsaved: Option<HardState>,
+    stall: Stall,
+    /// The log that is being read for a restart of Raft.
+    reloaded_log: Option<Pending<Result<Log>>>,
+    /// Whether a disk task has ended whose result may not have been taken.
+    has_disk_results: bool,
     /// The error that stopped the replica.
     failure: Option<String>,
 }
@@ -108,7 +115,7 @@ impl RaftReplica {
         options: Options,
         machine: Box<dyn StateMachine>,
     ) -> Result<RaftReplica> {
-        let (core, history, set_aside) = open::open_core(&disk, dir, options, machine)?;
+        let (core, history, repairs) = open::open_core(&disk, dir, options, machine)?;
         let state = core.hard_state.get();
         let incarnation = open::incarnation(core.options.seed, state.open_count);
         let mut log_repair = LogRepair::default();
@@ -116,7 +123,7 @@ impl RaftReplica {
 
         Ok(Self {
             identity: Identity::default(),
-            set_aside,
+            repairs,
             lag_limit: LagLimit::default(),
             full_disks: FullDisks::default(),
             reads: Reads::new(&core.options, incarnation),
@@ -133,7 +140,9 @@ impl RaftReplica {
             disk,
             hard_state_scrub_passes: 0,
             hard_state_scrubbed_us: 0,
-            unsaved: None,
+            stall: Stall::default(),
+            reloaded_log: None,
+            has_disk_results: false,
             failure: None,
             core,
         })
@@ -141,8 +150,8 @@ impl RaftReplica {
 
     /// Handles one event and adds its effects to `output`.
     ///
-    /// A step may wait for a sync of the term and vote, or of a snapshot file. It never executes a
-    /// command and never waits for one.
+    /// A step never waits for the disk, never executes a command and never waits for one. A log
+    /// without threads is an exception, because its writes start in a step.
     ///
     /// # Errors
     ///
@@ -159,10 +168,8 @@ impl RaftReplica {
             }
             return Err(Error::Stopped { reason: reason.clone() });
         }
-        if let Some(state) = self.unsaved.take() {
-            self.core.hard_state.save(state)?;
-        }
 
+        let _keeps_time = blocking::forbid();
         let is_tick = matches!(event, Event::Tick);
         let result = match self.handle_event(event, output) {
             handled @ (Ok(()) | Err(Error::Message { .. })) => self.advance(output).and(handled),
@@ -172,7 +179,13 @@ impl RaftReplica {
             Ok(()) | Err(Error::Message { .. }) => self.assert_invariants(is_tick),
             Err(error) => self.failure = Some(error.to_string()),
         }
+        self.hand_over_tasks(&mut output.disk_tasks);
         result
+    }
+
+    /// Moves the new disk tasks to `tasks`. Methods other than `step` can issue some too.
+    pub(crate) fn hand_over_tasks(&self, tasks: &mut Vec<DiskTask>) {
+        self.core.tasks.hand_over(tasks);
     }
 
     fn assert_invariants(&mut self, is_tick: bool) {
@@ -186,18 +199,24 @@ impl RaftReplica {
         }
     }
 
-    /// Like [`step`](RaftReplica::step), but applies committed entries on the calling thread. A slow
-    /// command then delays heartbeats, so this suits tools and tests rather than servers.
+    /// Like [`step`](RaftReplica::step), but runs all tasks on the calling thread. A slow command or
+    /// a slow disk then delays heartbeats, so this suits tools and tests rather than servers.
     ///
     /// # Errors
     ///
     /// The same as for [`step`](RaftReplica::step).
     pub fn step_and_apply(&mut self, event: Event, output: &mut Output) -> Result<()> {
         let result = self.step(event, output);
-        while let Some(task) = output.apply.take() {
-            self.step(Event::Applied(task.run()), output)?;
+        loop {
+            let event = if !output.disk_tasks.is_empty() {
+                Event::DiskDone(output.disk_tasks.remove(0).run())
+            } else if let Some(task) = output.apply.take() {
+                Event::Applied(task.run())
+            } else {
+                return result;
+            };
+            self.step(event, output)?;
         }
-        result
     }
 
     /// Accepts or rejects a proposal like [`Event::Propose`], but does not start replicating it.
@@ -233,6 +252,15 @@ impl RaftReplica {
 
     pub(crate) fn committed(&self) -> Index {
         self.core.consensus.committed()
+    }
+
+    pub(crate) fn last(&self) -> Index {
+        Index(self.core.log().last())
+    }
+
+    /// The time with which the newest entry in memory is stamped, or 0.
+    pub(crate) fn last_time_ms(&self) -> u64 {
+        self.core.log().last_time_ms()
     }
 
     pub(crate) fn applied(&self) -> Index {
@@ -275,7 +303,7 @@ impl RaftReplica {
 
     /// The replica's identity, term and vote, as saved on disk.
     pub fn hard_state(&self) -> HardState {
-        self.core.hard_state.get()
+        self.core.hard_state.durable()
     }
 
     /// The latest time at which the state is known to have been current: it contains every entry
@@ -289,12 +317,16 @@ impl RaftReplica {
 
     /// Tells whether this replica has the last entry that another one knew to be committed.
     pub fn compare(&self, other: CommitPoint) -> Comparison {
-        if self.is_active() { history::compare(&self.core, other) } else { Comparison::Unknown }
+        if self.is_active() && !self.core.is_waiting() {
+            history::compare(&self.core, other)
+        } else {
+            Comparison::Unknown
+        }
     }
 
-    /// The unusable directory that was replaced when the replica was opened, if any.
-    pub fn set_aside(&self) -> Option<&SetAside> {
-        self.set_aside.as_ref()
+    /// The repairs that were made when the replica was opened.
+    pub fn repairs(&self) -> &Repairs {
+        &self.repairs
     }
 
     pub(crate) fn id(&self) -> ReplicaId {
@@ -341,9 +373,11 @@ impl RaftReplica {
             return Ok(());
         }
         // Transfers and repairs that were started with the old members must not finish.
-        self.receiver.abandon();
+        self.receiver.abandon(&self.core);
         (self.tail_repair, self.log_repair) = Default::default();
-        self.restart_raft()
+        self.identity.is_restarting = true;
+        self.restart_raft();
+        Ok(())
     }
 
     /// The current value of [`Options::retention_bytes_max`].
@@ -407,11 +441,27 @@ impl RaftReplica {
         self.retention.is_throttling(&self.core)
     }
 
-    /// Whether the log has been stalled for less than an election timeout. On a leader, that
-    /// happens when an entry that Raft has generated waits for room in the log. Proposals are
-    /// rejected meanwhile, so a driver should hold them back.
-    pub(crate) fn is_briefly_stalled(&self) -> bool {
-        self.core.pipeline.is_stalled() && !self.core.consensus.has_stalled_long()
+    /// Whether writers are held back now and then for such a peer.
+    pub(crate) fn has_snapshot_throttle(&self) -> bool {
+        self.retention.has_throttle()
+    }
+
+    /// Whether the replica waits for its disk: for an exclusive task, or for room in the log. A full
+    /// disk counts only for an election timeout. Proposals are rejected meanwhile, so a driver should
+    /// hold them back.
+    pub(crate) fn waits_for_disk(&self) -> bool {
+        let is_full = || self.core.consensus.has_stalled_long() && space::is_log_stuck(&self.core);
+        self.core.is_stalled() && !is_full()
+    }
+
+    /// A number that changes with each disk operation that the replica has waited for.
+    pub(crate) fn disk_progress(&self) -> u64 {
+        self.core.disk_progress()
+    }
+
+    /// Whether this leader has started a transfer, and refuses proposals until that ends.
+    pub(crate) fn is_transferring(&self) -> bool {
+        self.core.consensus.is_transferring()
     }
 
     /// The approximate size of the log's entries after `index`, in bytes.
@@ -434,7 +484,8 @@ impl RaftReplica {
         let Core { consensus, apply_tracker, .. } = &self.core;
         let log = consensus.log();
         let membership = apply_tracker.membership();
-        let is_leader = consensus.is_leader();
+        let (role, leader) = self.core.visible_role();
+        let is_leader = role == Role::Leader;
 
         let peer_status = |peer: Progress| PeerStatus {
             id: peer.id,
@@ -457,15 +508,15 @@ impl RaftReplica {
             id: self.core.id(),
             directory: self.core.hard_state.get().directory,
             participation: self.identity.participation(&self.core),
-            role: consensus.role(),
+            role,
             term: consensus.term(),
-            leader: consensus.leader(),
+            leader,
             committed: consensus.committed(),
             min_match_index: if is_leader { self.monitor.min_match_index() } else { Index(0) },
             applied: apply_tracker.applied(),
             last: Index(log.last()),
             last_term: Term(log.term(log.last()).unwrap_or(0)),
-            durable: Index(log.durable()),
+            durable: Index(log.durable().min(log.last())),
             first: Index(log.first()),
             recovery_status: self.core.recovery_status(),
             peers: peers.map(peer_status).collect(),
@@ -487,15 +538,15 @@ impl RaftReplica {
         }
     }
 
-    /// Syncs the log and unlocks the directory. Let a running [`ApplyTask`](crate::ApplyTask)
-    /// finish first; one that has not started can be dropped.
+    /// Syncs the log and unlocks the directory. Let a running [`ApplyTask`](crate::ApplyTask) or
+    /// [`DiskTask`] finish first, and drop those that have not started.
     ///
     /// # Errors
     ///
     /// Fails if the log could not be synced.
-    pub fn close(mut self) -> Result<()> {
-        if self.failure.is_none() {
-            self.history.record(&self.core, &*self.disk);
+    pub fn close(self) -> Result<()> {
+        if self.failure.is_none() && !self.core.is_waiting() {
+            self.history.record_before_close(&self.core, &self.disk);
         }
         Ok(self.engine().close()?)
     }
@@ -505,13 +556,19 @@ impl RaftReplica {
         let core = &mut self.core;
 
         match event {
+            Event::DiskDone(done) => {
+                done.deliver();
+                self.has_disk_results = true;
+            }
             Event::Tick if !is_active => {
                 core.apply_tracker.tick();
                 self.reads.reject_all(&Refusal::NoQuorum, output);
                 self.advance_identity()?;
             }
             Event::Received(_) | Event::Campaign if !is_active => {}
+            Event::Tick if core.is_waiting() => self.tick_raft(output),
             Event::Tick => self.tick(output)?,
+            event if core.is_waiting() && stall::must_wait(&event) => self.stall.defer(event),
             Event::Received(envelope) => self.receive(envelope, output)?,
             Event::Propose { token, .. } if self.retention.is_throttling(core) => {
                 output.outcomes.push(Outcome::Refused { token, reason: Refusal::Overloaded });
@@ -532,7 +589,7 @@ impl RaftReplica {
             Event::KeepFresh { age_us_max } => self.reads.keep_fresh(age_us_max),
             Event::Applied(result) => core.apply_tracker.finish(result),
             Event::DisksLost(members) => self.rejoin.set_lost_disks(members, core.consensus.term()),
-            Event::Transfer { to } => election::transfer(core, &mut self.reads.lease, to),
+            Event::Transfer { to } => election::transfer(core, &mut self.reads.lease, to, output),
             Event::Campaign => {
                 if !self.log_repair.is_log_corrupt()
                     && election::may_campaign_on_request(core, &self.reads.lease)
@@ -553,7 +610,9 @@ impl RaftReplica {
     }
 
     fn tick(&mut self, output: &mut Output) -> Result<()> {
-        self.history.record(&self.core, &*self.disk);
+        self.history.record(&self.core, &self.disk);
+        self.scrub_hard_state();
+        space::resize_reserve(&self.core);
 
         // A replica with unreadable entries in its unflushed log does not know what it has
         // acknowledged. It does nothing except repair its log.
@@ -561,24 +620,35 @@ impl RaftReplica {
             self.tick_raft(output);
             self.reads.expire(&self.core, output);
             self.core.apply_tracker.tick();
-            self.tick_rejoin(output)?;
             if self.core.options.is_witness && self.core.consensus.is_leader() {
-                self.transfer_to_successor();
+                self.transfer_to_successor(output);
             }
             self.tick_full_disks(output);
-            self.tick_snapshots(output)?;
             self.tick_state_repair(output);
-        }
-        self.scrub_hard_state()?;
+            self.sender.tick(&mut self.core, output);
+            self.retention.tick(&mut self.core, &mut self.sender);
 
-        let next = self.log_repair.tick(&mut self.core, &self.tail_repair, output)?;
-        self.continue_with(next)
+            // Each of these may start an exclusive task, after which the others must wait.
+            self.tick_rejoin(output);
+            if !self.core.is_waiting() {
+                self.end_stall_for_snapshot();
+            }
+            if !self.core.is_waiting() {
+                self.receiver.tick(&mut self.core, output)?;
+            }
+        }
+
+        if !self.core.is_waiting() {
+            let next = self.log_repair.tick(&mut self.core, &self.tail_repair, output)?;
+            self.continue_with(next);
+        }
+        Ok(())
     }
 
     /// Scrubs the hard state whenever the store has scrubbed its own files.
-    fn scrub_hard_state(&mut self) -> Result<()> {
-        /// The hard state is read on the replica's thread, so it is scrubbed at most once a second,
-        /// however fast the store scrubs.
+    fn scrub_hard_state(&mut self) {
+        /// A vote waits behind the scrub's task, so the hard state is scrubbed at most once a
+        /// second, however fast the store scrubs.
         const INTERVAL_MIN_US: u64 = 1_000_000;
 
         let passes = self.engine().scrub_passes();
@@ -586,15 +656,12 @@ impl RaftReplica {
         if passes == self.hard_state_scrub_passes
             || now_us < self.hard_state_scrubbed_us + INTERVAL_MIN_US
         {
-            return Ok(());
+            return;
         }
 
         self.hard_state_scrub_passes = passes;
         self.hard_state_scrubbed_us = now_us;
-        if self.core.hard_state.scrub(&*self.disk)? {
-            self.engine().count_scrub_repair();
-        }
-        Ok(())
+        self.core.hard_state.scrub(&self.disk);
     }
 
     fn tick_raft(&mut self, output: &mut Output) {
@@ -602,11 +669,14 @@ impl RaftReplica {
         let read_retry = self.reads.tick(core);
         self.monitor.tick(&core.consensus);
         self.lag_limit.tick(&core.consensus, &core.options);
-        // A replica whose disk does not keep up sends no heartbeats and starts no election, which
-        // lets another replica lead.
-        if core.pipeline.is_stalled() {
-            return core.consensus.tick_stalled();
+        if core.is_stalled() {
+            // A follower's request does not pass through Raft.
+            if let Some(context) = read_retry.filter(|_| !core.consensus.is_leader()) {
+                read::request_index(core, context, output);
+            }
+            return self.stall.tick(core, output);
         }
+        self.stall.end();
         let is_leader = core.consensus.is_leader();
 
         // A tick could start an election. That must wait while Raft does not know the fetched end
@@ -625,11 +695,11 @@ impl RaftReplica {
         }
     }
 
-    fn tick_rejoin(&mut self, output: &mut Output) -> Result<()> {
+    fn tick_rejoin(&mut self, output: &mut Output) {
         self.rejoin.tick(&self.core, output);
         self.core.count_leaderless_tick();
-        let next = self.tail_repair.tick(&mut self.core)?;
-        self.continue_with(next)
+        let next = self.tail_repair.tick(&mut self.core);
+        self.continue_with(next);
     }
 
     /// Reports a full disk to the leader. A leader offers snapshots to the followers that have no
@@ -647,52 +717,36 @@ impl RaftReplica {
                 core.apply_tracker.request_flush();
             }
             if flushed > matched {
-                self.sender.offer(core, &self.rejoin, peer, output);
+                self.sender.offer(core, peer, output);
             }
         }
     }
 
-    fn tick_snapshots(&mut self, output: &mut Output) -> Result<()> {
-        self.sender.tick(&mut self.core, output)?;
-        self.end_stall_for_snapshot()?;
-        if let Some(installed) = self.receiver.tick(&mut self.core, output)? {
-            self.restart_raft()?;
-            self.snapshot_installed(&installed, output)?;
-        }
-        self.retention.tick(&mut self.core, &mut self.sender);
-        Ok(())
-    }
-
     /// Ends the stall of a follower that has a verified snapshot. Raft must accept the snapshot
     /// before it is installed, and takes no input during a stall.
-    fn end_stall_for_snapshot(&mut self) -> Result<()> {
-        if self.core.pipeline.is_stalled()
-            && self.receiver.is_verified()
-            && let Some(leader) = self.core.consensus.leader()
-            && self.drop_stalled_entries()?
-        {
-            // Waiting for the leader's next message would let more entries stall the log again.
-            self.core.consensus.follow(leader);
+    fn end_stall_for_snapshot(&mut self) {
+        let has_leader = self.core.consensus.leader().is_some();
+        if self.core.pipeline.is_stalled() && self.receiver.is_verified() && has_leader {
+            self.drop_stalled_entries();
         }
-        Ok(())
     }
 
     /// Drops the entries that a follower's log has not taken. They were never acknowledged, so this
-    /// is no different from a restart. Returns whether Raft now takes input again.
-    fn drop_stalled_entries(&mut self) -> Result<bool> {
+    /// is no different from a restart. Returns whether Raft is being restarted.
+    fn drop_stalled_entries(&mut self) -> bool {
         let core = &self.core;
         if core.consensus.is_leader() || !core.log().is_idle() || !core.apply_tracker.is_idle() {
-            return Ok(false);
+            return false;
         }
 
-        self.restart_raft()?;
-        Ok(!self.log_repair.is_log_corrupt())
+        self.restart_raft();
+        true
     }
 
     fn tick_state_repair(&mut self, output: &mut Output) {
         self.detect_state_corruption(output);
         match self.state_repair.tick(&self.core, self.receiver.sender(), output) {
-            Some(Resign::Transfer) => self.transfer_to_successor(),
+            Some(Resign::Transfer) => self.transfer_to_successor(output),
             Some(Resign::StepDown) => election::step_down(&mut self.core, &mut self.reads.lease),
             None => {}
         }
@@ -705,24 +759,33 @@ impl RaftReplica {
         }
     }
 
-    fn transfer_to_successor(&mut self) {
+    fn transfer_to_successor(&mut self, output: &mut Output) {
         if !self.core.consensus.is_transferring()
             && let Some(successor) = self.status().successor()
         {
-            election::transfer(&mut self.core, &mut self.reads.lease, successor.id);
+            election::transfer(&mut self.core, &mut self.reads.lease, successor.id, output);
         }
     }
 
-    fn continue_with(&mut self, next: Next) -> Result<()> {
-        match next {
-            Next::Continue => Ok(()),
-            Next::RestartRaft => self.restart_raft(),
+    fn continue_with(&mut self, next: Next) {
+        if next == Next::RestartRaft {
+            self.restart_raft();
         }
     }
 
-    /// Restarts Raft from the disk. The log is read again, so it may now prove to be corrupt.
-    fn restart_raft(&mut self) -> Result<()> {
-        self.core.restart_raft()?;
+    /// Starts a restart of Raft from the disk. The log is read again, so it may prove to be corrupt.
+    fn restart_raft(&mut self) {
+        if self.core.consensus.is_leader() {
+            election::step_down(&mut self.core, &mut self.reads.lease);
+        }
+        self.reloaded_log = Some(self.core.reload_log());
+    }
+
+    fn finish_restart(&mut self, log: Log) -> Result<()> {
+        let term = self.core.consensus.term();
+        let leader = self.core.consensus.leader();
+        let has_new_id = std::mem::take(&mut self.identity.is_restarting);
+        self.core.restart_raft(log)?;
         self.invariants.raft_restarted();
         self.log_repair.raft_started(&self.core);
 
@@ -730,13 +793,59 @@ impl RaftReplica {
         // from counting as votes, or from ending a recovery.
         self.rejoin.start_new_incarnation();
         self.reads.lease.invalidate(self.core.now_us());
+
+        // Waiting for the leader's next message would let more entries stall a full log again.
+        let may_follow = !has_new_id && !self.log_repair.is_log_corrupt();
+        if let Some(leader) = leader.filter(|_| may_follow && term >= self.core.consensus.term()) {
+            self.core.consensus.follow(term, leader);
+        }
         Ok(())
     }
 
-    fn snapshot_installed(&mut self, installed: &Installed, output: &mut Output) -> Result<()> {
+    /// Lets each part continue after its disk tasks. A part may start an exclusive one, after which
+    /// the others must wait.
+    fn take_disk_results(&mut self, output: &mut Output) -> Result<()> {
+        if self.core.hard_state.take_results()? {
+            self.engine().count_scrub_repair();
+        }
+        if self.core.is_waiting() {
+            return Ok(());
+        }
+
+        self.core.pipeline.finish_truncation(self.core.consensus.log_mut())?;
+        if let Some(log) = Pending::take_from(&mut self.reloaded_log) {
+            self.finish_restart(log?)?;
+        }
+
+        match self.receiver.take_results(&mut self.core, output)? {
+            None => {}
+            Some(Arrival::Installed(installed)) => self.snapshot_installed(&installed, output),
+            Some(Arrival::InstalledUnderLog(installed)) => {
+                self.restart_raft();
+                self.snapshot_installed(&installed, output);
+            }
+            Some(Arrival::NoRoom) => self.restart_raft(),
+        }
+        if self.core.is_waiting() {
+            return Ok(());
+        }
+
+        self.sender.take_results(&mut self.core, &self.rejoin, output)?;
+        let next = self.log_repair.take_results(&mut self.core, &self.tail_repair, output)?;
+        self.continue_with(next);
+
+        // Raft takes no input during a stall, so the fetched entries wait for its end.
+        if !self.core.is_stalled() {
+            self.core.consensus.send_fetched();
+            self.has_disk_results = false;
+        }
+        Ok(())
+    }
+
+    fn snapshot_installed(&mut self, installed: &Installed, output: &mut Output) {
         output.outcomes.push(Outcome::Committed(installed.index));
         self.state_repair.snapshot_installed(&mut self.core);
-        self.receiver.finish(&self.core, installed, output)
+        self.receiver.finish(&self.core, installed, output);
     }
 
     /// Checks a message, and then handles it, drops it or passes it to `dispatch`.
@@ -787,18 +896,21 @@ impl RaftReplica {
                 if core.consensus.is_leader() {
                     core.consensus.raise_term(message.term);
                 }
-                recovery::log::answer_request(core, from, &message.body, output);
+                self.log_repair.answer_request(core, from, message.body);
             }
             Body::Repair { .. } => {
                 let tail = &mut self.tail_repair;
                 let sender = (from, message.term);
                 let next =
                     self.log_repair.receive_answer(core, tail, sender, message.body, output)?;
-                self.continue_with(next)?;
+                self.continue_with(next);
             }
             Body::DiskFull { room, spare } => self.full_disks.receive(core, from, room, spare),
             _ if self.log_repair.is_log_corrupt() => {
                 self.log_repair.note_leader(from, &message.body)
+            }
+            Body::Heartbeat { .. } if core.is_waiting() => {
+                stall::answer_heartbeat(core, &mut self.reads.lease, from, message, output);
             }
             // The disk is full, and this heartbeat is from a leader that Raft does not know. Raft
             // takes no input during a stall, so the stalled entries are dropped to let it learn of
@@ -807,12 +919,18 @@ impl RaftReplica {
                 if (message.term > core.consensus.term() || core.consensus.leader().is_none())
                     && space::is_log_stuck(core) =>
             {
-                if !canary!("raft/stalled-entries-kept") && self.drop_stalled_entries()? {
-                    self.dispatch(from, message, output)?
+                if !canary!("raft/stalled-entries-kept") && self.drop_stalled_entries() {
+                    stall::answer_heartbeat(
+                        &mut self.core,
+                        &mut self.reads.lease,
+                        from,
+                        message,
+                        output,
+                    );
                 }
             }
             Body::Heartbeat { .. } if core.pipeline.is_stalled() => {
-                self.answer_while_stalled(from, message, output)
+                stall::answer_heartbeat(core, &mut self.reads.lease, from, message, output);
             }
             // A snapshot may be the only way out for a log that is full. Raft has no part in
             // fetching one.
@@ -833,28 +951,6 @@ impl RaftReplica {
             _ => self.dispatch(from, message, output)?,
         }
         Ok(())
-    }
-
-    /// Answers a heartbeat of the known leader without Raft, which takes no input during a stall.
-    /// Followers that all wait for a new log segment would otherwise make their leader step down.
-    fn answer_while_stalled(&mut self, from: ReplicaId, heartbeat: Message, output: &mut Output) {
-        let core = &mut self.core;
-        let term = core.consensus.term();
-        if heartbeat.term != term
-            || core.consensus.leader() != Some(from)
-            || canary!("raft/stalled-follower-silent")
-        {
-            return;
-        }
-
-        // The answer renews a lease, so the promise not to vote must be recorded first.
-        self.reads.lease.admit(&heartbeat, term);
-        core.consensus.hear_leader();
-        if let Body::Heartbeat { context, .. } = heartbeat.body {
-            // The stalled entries are not in the log, so no commit index may count them.
-            let committed = core.apply_tracker.applied();
-            core.send(from, Body::HeartbeatAnswer { committed, context }, output);
-        }
     }
 
     /// Routes a valid message to Raft or to the part that handles it.
@@ -887,7 +983,7 @@ impl RaftReplica {
                 if self.rejoin.expects_answer(core, nonce) {
                     self.tail_repair.note_peer_log(last);
                     if has_led {
-                        self.rejoin.receive_leader_answer(core, term, last)?;
+                        self.rejoin.receive_leader_answer(core, term, last);
                     }
                 }
             }
@@ -920,12 +1016,10 @@ impl RaftReplica {
                 receiver.receive_offer(core, (from, id), index, files, output)?;
             }
             SnapshotBody::Chunk { id, file, offset, bytes } => {
-                receiver.receive_chunk(core, (from, id), (file, offset), bytes, output)?;
+                receiver.receive_chunk(core, (from, id), (file, offset), bytes)?;
             }
-            SnapshotBody::Gone { id } => receiver.receive_gone(from, id),
-            SnapshotBody::Wanted { index } => {
-                sender.receive_wanted(core, &self.rejoin, from, index, output)
-            }
+            SnapshotBody::Gone { id } => receiver.receive_gone(core, from, id),
+            SnapshotBody::Wanted { index } => sender.receive_wanted(core, from, index, output),
             SnapshotBody::Fetch { id, file, offset, len } => {
                 sender.receive_fetch(core, from, id, ChunkRequest { file, offset, len }, output);
             }
@@ -940,34 +1034,60 @@ impl RaftReplica {
         Ok(())
     }
 
-    /// Carries out the effects of an event until none remain, then reports what has changed.
+    /// Carries out the effects of an event, and then handles the events that a disk task has held up.
     fn advance(&mut self, output: &mut Output) -> Result<()> {
-        if !self.log_repair.is_log_corrupt() {
-            // A dropped apply task never reports back, and reads would wait for it for ever.
-            self.core.apply_tracker.check()?;
-            while self.advance_once(output)? {}
-            if self.core.consensus.log_mut().take_full() {
-                self.core.apply_tracker.request_room();
-            }
-            // Tail repair and log repair need an idle apply tracker.
-            let is_repairing =
-                self.tail_repair.has_new_entries() || self.log_repair.is_log_corrupt();
-            if !is_repairing
-                && !self.is_stalled_leader()
-                && let Some(task) = self.core.apply_tracker.start(self.core.consensus.log())
-            {
-                output.apply = Some(task);
+        // A dropped task never reports back, and the replica would wait for it for ever.
+        self.core.tasks.check()?;
+        if self.has_disk_results {
+            self.take_disk_results(output)?;
+        }
+
+        self.carry_out_effects(output)?;
+        while let Some(event) = self.stall.take_deferred(&self.core) {
+            match self.handle_event(event, output) {
+                Ok(()) | Err(Error::Message { .. }) => self.carry_out_effects(output)?,
+                failed => return failed,
             }
         }
-        self.monitor.report(&self.core.consensus, self.core.apply_tracker.applied(), output);
+        Ok(())
+    }
+
+    /// Carries out the effects of an event until none remain, then reports what has changed.
+    fn carry_out_effects(&mut self, output: &mut Output) -> Result<()> {
+        if !self.log_repair.is_log_corrupt() {
+            self.core.apply_tracker.check()?;
+            while !self.core.is_waiting() && self.advance_once(output)? {}
+            self.start_applying(output);
+        }
+        self.monitor.report(&self.core, output);
         self.reads.report(&self.core, output);
         Ok(())
+    }
+
+    fn start_applying(&mut self, output: &mut Output) {
+        if self.core.is_waiting() {
+            return;
+        }
+        if self.core.consensus.log_mut().take_full() {
+            self.core.apply_tracker.request_room();
+        }
+
+        // Tail repair needs an idle apply tracker.
+        if !self.tail_repair.has_new_entries()
+            && !self.is_stalled_leader()
+            && let Some(task) = self.core.apply_tracker.start(self.core.consensus.log())
+        {
+            output.apply = Some(task);
+        }
     }
 
     /// Does the most urgent piece of work. Returns `false` if there was none.
     fn advance_once(&mut self, output: &mut Output) -> Result<bool> {
         self.core.log().start_sync()?;
-        self.report_durable(output)?;
+        self.report_durable(output);
+        if self.core.is_waiting() {
+            return Ok(false);
+        }
 
         // A stalled `Ready` is retried before Raft is asked for another, because entries must reach
         // the log in order.
@@ -975,7 +1095,7 @@ impl RaftReplica {
             self.core.pipeline.take_stalled().or_else(|| self.core.consensus.next_ready())
         {
             self.handle_ready(ready, output)?;
-            if !self.core.pipeline.is_stalled() {
+            if !self.core.pipeline.is_stalled() || self.core.is_waiting() {
                 return Ok(true);
             }
         }
@@ -1002,54 +1122,31 @@ impl RaftReplica {
     }
 
     /// Tells Raft which entries have become durable, and sends the messages that waited for them.
-    fn report_durable(&mut self, output: &mut Output) -> Result<()> {
+    fn report_durable(&mut self, output: &mut Output) {
         let durable = self.core.log().durable();
         let Some((number, messages)) = self.core.pipeline.take_durable(durable) else {
-            return Ok(());
+            return;
         };
-        self.send(messages, output)?;
+        self.send(messages, output);
         let Core { consensus, apply_tracker, .. } = &mut self.core;
         consensus.report_persisted(number);
-        // A snapshot is installed before its `Ready` is reported, so Raft learns of it only now.
-        if consensus.applied() < apply_tracker.applied() {
-            consensus.report_applied(apply_tracker.applied());
+
+        // A snapshot is installed before its `Ready` is reported, so Raft learns of it only then.
+        let applied = apply_tracker.applied();
+        if consensus.applied() < applied && applied <= consensus.persisted() {
+            consensus.report_applied(applied);
         }
-        Ok(())
     }
 
-    /// Persists and sends what Raft asks for, or stalls if the log cannot take the entries yet.
+    /// Persists and sends what Raft asks for. If a step must wait for the disk, the `Ready` stalls,
+    /// and this is called again for it later.
     fn handle_ready(&mut self, mut ready: Ready, output: &mut Output) -> Result<()> {
-        // The term and vote are synced before any message of this `Ready` leaves. Otherwise a
-        // replica that crashed after answering could vote again in the same term.
-        if let Some((term, vote)) = ready.term_and_vote {
-            self.save_term_and_vote(term, vote)?;
-        }
-        let core = &mut self.core;
-        self.rejoin.finish_if_leader(core)?;
-        invariants::assert_keeps_committed(core, &ready);
-        if !core.pipeline.append(
-            &mut ready,
-            core.consensus.log_mut(),
-            core.apply_tracker.is_idle(),
-        )? {
-            core.pipeline.stall(ready);
+        if !self.persist(&mut ready)? {
+            self.core.pipeline.stall(ready);
             return Ok(());
         }
 
-        // If the disk is too full to install the snapshot, Raft has already adopted it. Only a
-        // restart makes Raft forget it.
-        if let Some(index) = ready.snapshot {
-            match self.receiver.install(core, index)? {
-                Some(installed) => self.snapshot_installed(&installed, output)?,
-                None => return self.restart_raft(),
-            }
-        }
-        // The commit index may refer to entries that the append or the snapshot above has only just
-        // put in place. Earlier, the log could have had other entries at those indexes.
-        //
-        // A committed membership change is saved before the messages below reveal it.
         let core = &mut self.core;
-        reconfigure::save_committed_change(core)?;
         core.apply_tracker.commit(ready.committed.unwrap_or_default());
         if canary!("raft/applied-before-committed") {
             core.apply_tracker.commit(Index(core.log().last()));
@@ -1057,22 +1154,49 @@ impl RaftReplica {
         for (index, context) in std::mem::take(&mut ready.reads) {
             self.reads.confirm(core, index, &context);
         }
-        self.send_or_hold_messages(ready, output)
+        self.send_or_hold_messages(ready, output);
+        Ok(())
     }
 
-    /// Syncs the term and vote. No message that depends on them may be sent earlier.
-    fn save_term_and_vote(&mut self, term: Term, vote: ReplicaId) -> Result<()> {
+    /// Saves and appends what the messages of `ready` depend on. Returns whether that is done.
+    fn persist(&mut self, ready: &mut Ready) -> Result<bool> {
+        // The term and vote are synced before any message of this `Ready` leaves. Otherwise a
+        // replica that crashed after answering could vote again in the same term.
+        self.save_term_and_vote();
+        let core = &mut self.core;
+        self.rejoin.finish_if_leader(core);
+        if core.is_waiting() {
+            return Ok(false);
+        }
+
+        invariants::assert_keeps_committed(core, ready);
+        if !core.pipeline.append(ready, core.consensus.log_mut(), core.apply_tracker.is_idle())? {
+            return Ok(false);
+        }
+        if let Some(index) = ready.snapshot.take() {
+            self.receiver.install(core, index)?;
+            return Ok(false);
+        }
+
+        // The commit index may refer to entries that the append or the snapshot above has only just
+        // put in place. Earlier, the log could have had other entries at those indexes.
+        //
+        // A committed membership change is saved before the messages reveal it.
+        reconfigure::save_committed_change(core);
+        Ok(!core.is_waiting())
+    }
+
+    /// Starts to save Raft's term and vote, if they have changed.
+    fn save_term_and_vote(&mut self) {
+        let term = self.core.consensus.term();
+        let vote = self.core.consensus.vote();
         let saved = self.core.hard_state.get();
         let mut state = HardState { term, vote, ..saved };
         if canary!("raft/vote-not-persisted") {
             state.vote = NO_VOTE;
         }
-        if canary!("raft/term-not-persisted") {
-            return Ok(());
-        }
-        if canary!("raft/vote-answered-before-sync") {
-            self.unsaved = Some(state);
-            return Ok(());
+        if state == saved || canary!("raft/term-not-persisted") {
+            return;
         }
 
         // A second vote in one term could elect two leaders (Raft paper, section 5.2).
@@ -1081,11 +1205,11 @@ impl RaftReplica {
             "the vote of term {term} went to replica {}, and cannot go to {vote}",
             saved.vote
         );
-        if state == saved { Ok(()) } else { self.core.hard_state.save(state) }
+        self.core.hard_state.save(state);
     }
 
     /// Sends the messages of `ready` that need not wait for the disk, and holds back the rest.
-    fn send_or_hold_messages(&mut self, ready: Ready, output: &mut Output) -> Result<()> {
+    fn send_or_hold_messages(&mut self, ready: Ready, output: &mut Output) {
         let number = ready.number;
         let sends_now = ready.sends_now;
         let mut messages = self.core.consensus.finish_ready(ready);
@@ -1110,13 +1234,12 @@ impl RaftReplica {
                 |(_, message): &(_, Message)| matches!(message.body, Body::HeartbeatAnswer { .. });
             (messages, held) = messages.into_iter().partition(is_answer);
         }
-        self.send(messages, output)?;
+        self.send(messages, output);
         self.core.pipeline.push(number, last, held);
-        Ok(())
     }
 
     /// Batches Raft's messages, fills in the fields that Raft does not know, and queues them.
-    fn send(&mut self, mut messages: Vec<(ReplicaId, Message)>, output: &mut Output) -> Result<()> {
+    fn send(&mut self, mut messages: Vec<(ReplicaId, Message)>, output: &mut Output) {
         let core = &mut self.core;
         let len_max = usize::try_from(core.options.message_len_max).unwrap_or(usize::MAX);
         batching::merge(&mut messages, len_max);
@@ -1128,13 +1251,11 @@ impl RaftReplica {
             match &mut message.body {
                 // Raft's offer is only a placeholder. The sender makes one that lists the files.
                 Body::Snapshot(SnapshotBody::Offer { .. }) => {
-                    self.sender.offer(core, &self.rejoin, to, output);
+                    self.sender.offer(core, to, output);
                     continue;
                 }
                 // The entries are durable by now, so this acknowledgement may end a recovery.
-                Body::Appended { last, .. } => {
-                    self.rejoin.acknowledge(core, message.term, *last)?
-                }
+                Body::Appended { last, .. } => self.rejoin.acknowledge(core, message.term, *last),
                 Body::Heartbeat { lease_ticks, .. } => {
                     *lease_ticks = self.reads.lease.requested_ticks()
                 }
@@ -1145,7 +1266,6 @@ impl RaftReplica {
             }
             core.send_message(to, message, output);
         }
-        Ok(())
     }
 
     /// Acts on the result of an apply task. Returns `false` if there is none to act on.
@@ -1153,6 +1273,11 @@ impl RaftReplica {
         if self.is_stalled_leader() {
             return Ok(false);
         }
+        reconfigure::save_applied_change(&mut self.core);
+        if self.core.is_waiting() {
+            return Ok(true);
+        }
+
         let Some(mut result) = self.core.apply_tracker.take_result() else { return Ok(false) };
         if let Some(error) = result.error.take() {
             self.handle_apply_error(error, output)?;

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use strandline_engine::Index;
 
 use crate::raft::consensus::Consensus;
+use crate::raft::core::Core;
 use crate::{Outcome, Output, ReplicaId, Role, Term};
 
 /// The most samples of the log's end. Beyond that, the older ones are thinned out.
@@ -62,8 +63,11 @@ impl Monitor {
     }
 
     /// Adds an outcome for each change since the last call.
-    pub(super) fn report(&mut self, consensus: &Consensus, applied: Index, output: &mut Output) {
-        let now = (consensus.role(), consensus.term(), consensus.leader());
+    pub(super) fn report(&mut self, core: &Core, output: &mut Output) {
+        let consensus = &core.consensus;
+        let applied = core.apply_tracker.applied();
+        let (role, leader) = core.visible_role();
+        let now = (role, consensus.term(), leader);
         if self.role != Some(now) {
             let (role, term, leader) = now;
             output.outcomes.push(Outcome::RoleChanged { role, term, leader });

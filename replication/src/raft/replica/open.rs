@@ -7,24 +7,35 @@
 //! 4. If the WAL or the hard state is too corrupt to open, and the options allow it, rename the
 //!    directory and start again with an empty one.
 //! 5. Open the engine. If its tables are corrupt, mark the state to be replaced by a snapshot.
-//! 6. Load the unflushed entries, and start Raft.
+//! 6. Load the unflushed entries, compare the log with the other files, and start Raft.
+//!
+//! # Outdated files
+//!
+//! An older copy of a file has valid checksums, so only another file can expose it. The WAL and the
+//! engine check their own files. This module adds the checks between them and Raft's files:
+//!
+//! | outdated | evidence | with other replicas | as the only replica |
+//! |---|---|---|---|
+//! | hard state | its watermark, or a later term in the log | takes a new id, if they are a majority | raises its term |
+//! | log | it does not reach the commit point | recovers the entries | is refused |
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_disk::{Disk, rename_durably};
+use strandline_disk::{Disk, canary, rename_durably};
 use strandline_engine::{Commit, Engine, GroupId, Index, StateMachine};
 use strandline_wal::{Recovery, Tail, Wal};
 
+use crate::disk_task::DiskTasks;
 use crate::ids::{DirectoryId, NodeId};
 use crate::raft::applied_state::machine::{ReplicatedMachine, Shared};
 use crate::raft::core::Core;
 use crate::raft::driver_interface::apply_tracker::ApplyTracker;
-use crate::raft::recovery::history::HistoryGuard;
+use crate::raft::recovery::history::{COMMIT_POINT_FILE, CommitPoint, HistoryGuard};
 use crate::raft::recovery::state::check_opened;
 use crate::raft::storage::hard_state::{HARD_STATE_FILE, HardState, HardStateFile};
 use crate::raft::storage::log::Log;
-use crate::{Error, Membership, Options, Result};
+use crate::{Error, Membership, Options, Result, Term};
 
 /// The most obsolete directories of one group that are kept. A disk that produces more needs an
 /// operator.
@@ -39,14 +50,22 @@ pub struct SetAside {
     pub reason: String,
 }
 
-/// Opens or creates the store and the hard state in `dir`, and starts Raft from them. Also returns
-/// the place to which an unusable directory was moved, and why.
+/// The repairs that opening has made, about which an operator should be told.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Repairs {
+    /// The unusable directory that was replaced, if any.
+    pub set_aside: Option<SetAside>,
+    /// The files and directories that were older than the others.
+    pub outdated: Vec<PathBuf>,
+}
+
+/// Opens or creates the store and the hard state in `dir`, and starts Raft from them.
 pub(super) fn open_core(
     disk: &Arc<dyn Disk>,
     dir: &Path,
     mut options: Options,
     machine: Box<dyn StateMachine>,
-) -> Result<(Core, HistoryGuard, Option<SetAside>)> {
+) -> Result<(Core, HistoryGuard, Repairs)> {
     options.validate()?;
     options.db.commit = if options.is_witness { Commit::WithoutState } else { Commit::External };
     let group_dir = options.db.group.dir(dir);
@@ -59,32 +78,52 @@ pub(super) fn open_core(
     // evidence is removed.
     options.db.wal.keep_suspect_tail = true;
     // Opening the log locks the directory, so it comes before the hard state.
-    let open_files = || -> Result<_> {
+    let open_files = |repairs: &mut Repairs| -> Result<_> {
         disk.create_dir_all(&group_dir)?;
         let log = Engine::open_log(disk.clone(), dir, &options.db)?;
         // Opening or creating the hard state syncs the directory, and so the name of this file.
         let history = HistoryGuard::open(&**disk, &group_dir);
-        let hard = open_hard_state(&**disk, &group_dir, &log, &options)?;
+        if options.is_only_replica {
+            refuse_lost_entries(dir, &log.1, history.recorded(), &options)?;
+        }
+        let hard = open_hard_state(&**disk, &group_dir, &log, &options, repairs)?;
         Ok((log, history, hard))
     };
-    let mut replaced = None;
-    let (log, history, hard) = match open_files() {
+    let mut repairs = Repairs::default();
+    let (log, history, hard) = match open_files(&mut repairs) {
         Err(error) if options.replaces_unusable && is_unusable(&error) => {
             let path = set_aside(&**disk, dir, options.db.group)?;
-            replaced = Some(SetAside { path, reason: error.to_string() });
-            open_files()?
+            repairs.set_aside = Some(SetAside { path, reason: error.to_string() });
+            open_files(&mut repairs)?
         }
         opened => opened?,
     };
+
     let db = Engine::open_on(log, disk.clone(), dir, options.db.clone(), Box::new(machine))?;
-    let hard = match hard {
+    let mut hard = match hard {
         Some(hard) => hard,
         None => create_hard_state(&**disk, &group_dir, &db, &options)?,
     };
-    options.id = hard.get().id;
-    let corruption = check_opened(&db, &shared, options.id, hard.get().term)?;
+    let corruption = check_opened(&db, &shared, &options, hard.get())?;
     let terms = shared.lock().terms.clone();
-    let log = Log::open(db, terms, &options.db)?;
+    let log = Log::open(db, terms, &options.db, DiskTasks::default())?;
+    if options.is_only_replica {
+        refuse_holes(dir, &log, &options)?;
+    }
+
+    // These canaries leave the saved term behind, and the tests must find them by their effects.
+    let skips_terms = canary!("raft/term-not-persisted")
+        || canary!("raft/vote-answered-before-sync")
+        || canary!("raft/log-term-not-compared");
+    if last_term(&log) > hard.get().term && !skips_terms {
+        hard = replace_outdated(&**disk, &hard, last_term(&log), &options, &mut repairs)?;
+    }
+    if history.recorded().is_some_and(|point| ends_before(&log, point)) {
+        hard.save(hard.get().without_log())?;
+        repairs.outdated.push(options.db.group.log_dir(dir));
+    }
+    options.id = hard.get().id;
+
     // The members in the options apply only until the log records the initial members.
     if !shared.lock().has_initial_members
         && let Some(initial) = log.initial_members()
@@ -95,7 +134,98 @@ pub(super) fn open_core(
     if let Some((description, lacks_membership)) = corruption {
         apply_tracker.mark_corrupt(description, lacks_membership);
     }
-    Ok((Core::open(options, hard, apply_tracker, log)?, history, replaced))
+    Ok((Core::open(options, hard, apply_tracker, log)?, history, repairs))
+}
+
+/// The term of the last entry, which comes from the manifest if the WAL is empty. It can be too low
+/// if the log has holes.
+fn last_term(log: &Log) -> Term {
+    Term(log.term(log.last()).filter(|_| log.last() > 0).unwrap_or(0))
+}
+
+/// Whether `log` is less up to date than one that ends at `point` (Raft paper, section 5.4.1). An
+/// older copy can also be longer, if its last entries were replaced later.
+fn ends_before(log: &Log, point: CommitPoint) -> bool {
+    let is_before = if log.has_holes() {
+        log.last() < point.index
+    } else {
+        (last_term(log), log.last()) < (point.term, point.index)
+    };
+    is_before && !canary!("raft/commit-point-not-compared")
+}
+
+/// Refuses a log that has lost entries which no other replica can supply. This must precede any
+/// change to the log, so that the operator can still put the right files back.
+fn refuse_lost_entries(
+    dir: &Path,
+    recovery: &Recovery,
+    committed: Option<CommitPoint>,
+    options: &Options,
+) -> Result<()> {
+    if let Some(error) = recovery.proven_loss() {
+        return Err(strandline_engine::Error::from(error).into());
+    }
+
+    let last = recovery.last.0;
+    let Some(point) = committed.filter(|point| point.index > last) else { return Ok(()) };
+    let reason = format!(
+        "it ends at entry {last}, but entry {} was committed; put the current files back, or \
+         restore a backup; to give up the missing writes, delete {}",
+        point.index,
+        options.db.group.dir(dir).join(COMMIT_POINT_FILE).display()
+    );
+    Err(Error::Outdated { path: options.db.group.log_dir(dir), reason })
+}
+
+/// Refuses a log with unflushed entries that are unreadable, and that no other replica can supply.
+fn refuse_holes(dir: &Path, log: &Log, options: &Options) -> Result<()> {
+    let unflushed = log.engine().flushed().0 + 1;
+    let mut corruptions = log.engine().log().corruptions().into_iter();
+    let Some(hole) = corruptions.find(|hole| hole.end.0 > unflushed.max(hole.first.0)) else {
+        return Ok(());
+    };
+
+    let error = strandline_wal::Error::Corruption {
+        path: options.db.group.log_dir(dir),
+        offset: 0,
+        expected: format!("the entries {} to {}", hole.first.0, hole.end.0 - 1),
+        found: "a corrupt or outdated segment".into(),
+    };
+    Err(strandline_engine::Error::from(error).into())
+}
+
+/// Replaces a hard state that lacks a save of the term `reached`.
+///
+/// Nothing shows how often the replica has voted since, so it must never vote under its id again.
+/// The directory gets a new id, which makes it dormant, as if its disk were new. It keeps its log
+/// and its tables, so it copies no data, and its history is still compared with the leader's. The
+/// only replica of a group has voted for nobody else, and merely needs its term back.
+fn replace_outdated(
+    disk: &dyn Disk,
+    outdated: &HardStateFile,
+    reached: Term,
+    options: &Options,
+    repairs: &mut Repairs,
+) -> Result<HardStateFile> {
+    let path = outdated.path().to_owned();
+    let old = outdated.get();
+    let term = reached.max(old.term);
+    let state = if options.is_only_replica {
+        HardState { term, vote: old.id, open_count: old.open_count + 1, ..old }
+    } else if options.replaces_unusable && !options.is_needed_for_majority {
+        HardState { term, ..first_state(options, old.directory.0) }
+    } else {
+        let reason = format!(
+            "it lacks a later save of term {reached}, so the replica may have forgotten a vote; \
+             put the current file back"
+        );
+        return Err(Error::Outdated { path, reason });
+    };
+
+    let dir = path.parent().expect("the file is in a directory");
+    let replaced = HardStateFile::create(disk, dir, state)?;
+    repairs.outdated.push(path);
+    Ok(replaced)
 }
 
 /// Whether opening failed because of corruption, which another attempt would find too.
@@ -126,8 +256,8 @@ pub fn set_aside(disk: &dyn Disk, dir: &Path, group: GroupId) -> Result<PathBuf>
         }
     }
     let reason = format!(
-        "{0} is unusable or obsolete, and cannot be set aside; check the disk and delete \
-         {0}.aside-*",
+        "{0} is unusable or obsolete, and cannot be set aside; check the disk and move \
+         {0}.aside-* elsewhere",
         own.display()
     );
     Err(Error::Identity { reason })
@@ -150,8 +280,16 @@ pub fn identity(disk: &dyn Disk, dir: &Path) -> Result<Option<(u64, NodeId)>> {
     Ok(found.map(|(cluster, id)| (cluster, NodeId::hosting(id))))
 }
 
-fn new_directory_id(options: &Options) -> DirectoryId {
-    DirectoryId(incarnation(options.seed, options.db.group.0).max(1))
+/// The hard state of a new directory, whose id depends on the seed and on `salt`.
+fn first_state(options: &Options, salt: u64) -> HardState {
+    HardState {
+        cluster: options.cluster,
+        id: options.id,
+        directory: DirectoryId(incarnation(options.seed, salt).max(1)),
+        is_dormant: options.starts_dormant,
+        open_count: 1,
+        ..HardState::default()
+    }
 }
 
 /// Opens the hard state if there is one, and updates its recovery status from what the log shows.
@@ -160,6 +298,7 @@ fn open_hard_state(
     dir: &Path,
     (wal, recovery): &(Wal, Recovery),
     options: &Options,
+    repairs: &mut Repairs,
 ) -> Result<Option<HardStateFile>> {
     let Some(mut hard) = HardStateFile::open(disk, dir)? else { return Ok(None) };
     let state = hard.get();
@@ -183,12 +322,11 @@ fn open_hard_state(
         return Err(Error::Identity { reason });
     }
 
-    let has_lost_entries = match recovery.proven_loss() {
-        Some(error) if options.is_only_replica => {
-            return Err(strandline_engine::Error::from(error).into());
-        }
-        loss => loss.is_some(),
-    };
+    if let Some(term) = hard.later_term() {
+        hard = replace_outdated(disk, &hard, term, options, repairs)?;
+    }
+    let state = hard.get();
+    let has_lost_entries = recovery.proven_loss().is_some();
     let is_suspect = matches!(recovery.tail, Tail::Suspect { .. });
 
     // If the last index is 0 although the hard state has a term, the log is taken to have been
@@ -226,21 +364,13 @@ fn create_hard_state(
     // vote and could vote twice in a term.
     if db.applied() > Index(0) || db.log().last().0 > 0 {
         let reason = format!(
-            "it holds a log, but {} is missing; move the directory away and start the node again \
-             with an empty one",
+            "it holds a log, but {} is missing; put the current file back, or move the directory \
+             away but keep it, and start the node again with an empty one",
             dir.join(HARD_STATE_FILE).display()
         );
         return Err(Error::Identity { reason });
     }
-    let state = HardState {
-        cluster: options.cluster,
-        id: options.id,
-        directory: new_directory_id(options),
-        is_dormant: options.starts_dormant,
-        open_count: 1,
-        ..HardState::default()
-    };
-    HardStateFile::create(disk, dir, state)
+    HardStateFile::create(disk, dir, first_state(options, options.db.group.0))
 }
 
 #[cfg(test)]

@@ -76,7 +76,7 @@ pub(super) fn check_capacity(core: &Core, lag_limit: &LagLimit) -> Option<Refusa
     // Entries after an unapplied change would be committed by the old voters, and might be on
     // no quorum of the new ones. One lost disk could then elect a leader without them.
     let is_overloaded = core.log().has_unapplied_change()
-        || core.pipeline.is_stalled()
+        || core.is_stalled()
         || core.engine().stalled()
         || core.log().bytes_after(core.apply_tracker.applied().0)
             >= core.options.uncommitted_len_max
@@ -92,7 +92,7 @@ fn append(
 ) -> Result<Placed> {
     // The log gets the entries first, so Raft can no longer refuse them.
     assert!(core.consensus.is_leader(), "only a leader appends entries of its own");
-    assert!(!core.pipeline.is_stalled(), "a proposal would take the index of a stalled entry");
+    assert!(!core.is_stalled(), "a proposal would take the index of a stalled entry");
 
     let first = LogId { index: Index(core.log().last() + 1), term: core.consensus.term().0 };
     match core.consensus.log_mut().append(payloads)? {
@@ -175,7 +175,7 @@ pub(super) fn check_entries(
 }
 
 /// Checks that a client's entries are not fragments. Only the leader creates those, when it splits
-/// a large entry (see `group/fragments.rs`).
+/// a large entry (see `group/proposals/fragments.rs`).
 pub(super) fn check_kinds(entries: &[Vec<u8>]) -> Result<(), Refusal> {
     let mut kinds = entries.iter().filter_map(|entry| entry.first().copied().map(EntryKind));
     match kinds.find(|kind| kind.is_fragmenting()) {

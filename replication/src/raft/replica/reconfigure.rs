@@ -1,8 +1,9 @@
 //! Checks proposed membership changes, and carries out those that are committed.
 //!
 //! The replica calls this module at three points: `check` before a leader proposes a change,
-//! `save_committed_change` whenever the commit index may have risen, and `apply` once entries are
-//! applied. Raft uses a new membership only from that last point on.
+//! `save_committed_change` whenever the commit index may have risen, and `save_applied_change` and
+//! `apply` once entries are applied.
+//! Raft uses a new membership only from that last point on.
 //!
 //! [`membership`](crate::raft::membership) explains why these steps are safe.
 
@@ -30,20 +31,27 @@ pub(super) fn check(core: &Core, changes: &[MembershipChange]) -> Option<Refusal
 /// Saves the index of the newest committed change, before any message reveals that it is committed
 /// or acknowledges a later entry. The change may be applied much later, and a replica that lost its
 /// log tail in between would otherwise fall back to the old membership.
-pub(super) fn save_committed_change(core: &mut Core) -> Result<()> {
+pub(super) fn save_committed_change(core: &mut Core) {
     let newest = core.log().changes(core.consensus.committed().0).next();
-    newest.map_or(Ok(()), |index| save_committed(core, Index(index)))
+    if let Some(index) = newest {
+        save_committed(core, Index(index));
+    }
+}
+
+/// Saves the applied index as committed, if the finished apply task has changed the membership.
+/// The replica takes the task's result only when that is durable.
+///
+/// Otherwise a restarted replica would act on the membership of its last flush, whose voters may be
+/// gone for good. The index is also saved once the removed voters are no longer needed, since they
+/// may be deleted from then on.
+pub(super) fn save_applied_change(core: &mut Core) {
+    if core.apply_tracker.has_changed_members() {
+        save_committed(core, core.engine().applied());
+    }
 }
 
 /// Passes the membership entries that an apply task has applied to Raft.
-///
-/// The applied index is first saved in the hard state as committed. Otherwise a restarted replica
-/// would act on the membership of its last flush, whose voters may be gone for good. It is also
-/// saved once the removed voters are no longer needed, since they may be deleted from then on.
 pub(super) fn apply(core: &mut Core, result: &TaskResult) -> Result<()> {
-    if !result.changes.is_empty() || result.has_retired_former {
-        save_committed(core, core.apply_tracker.applied())?;
-    }
     for entry in &result.changes {
         match entry {
             MembershipEntry::Change(changes) => core.consensus.change_membership(changes)?,
@@ -76,9 +84,9 @@ pub(super) fn reset_members(core: &mut Core, members: &[Member]) -> Result<()> {
 }
 
 /// Raises the commit index in the hard state. Replaying older changes never lowers it.
-fn save_committed(core: &mut Core, committed: Index) -> Result<()> {
+fn save_committed(core: &mut Core, committed: Index) {
     if committed <= core.hard_state.get().committed || canary!("raft/members-forgotten") {
-        return Ok(());
+        return;
     }
 
     // After a restart, the replica applies the entries up to this index without asking a leader.
@@ -89,5 +97,5 @@ fn save_committed(core: &mut Core, committed: Index) -> Result<()> {
 
     // The term lets a restarted replica recognize the entry without asking a leader.
     let committed_in = Term(core.log().term(committed.0).unwrap_or(0));
-    core.hard_state.save(HardState { committed, committed_in, ..core.hard_state.get() })
+    core.hard_state.save(HardState { committed, committed_in, ..core.hard_state.get() });
 }

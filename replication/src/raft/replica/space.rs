@@ -188,6 +188,14 @@ impl FullDisks {
     }
 }
 
+/// Has the reserve's ballast resized, if a measurement in a step has found that to be due.
+pub(super) fn resize_reserve(core: &Core) {
+    if core.engine().reserve().is_some_and(|reserve| reserve.take_resize_due()) {
+        let db = core.engine().clone();
+        core.tasks.run(move || db.reserve().map(|reserve| reserve.measure()));
+    }
+}
+
 /// The bytes that a follower may spend on more entries: `room of the reserve - unflushed bytes`.
 /// The unflushed entries in its log will need that much again when they are written to tables.
 fn room(core: &Core, reserve: &Reserve) -> u64 {

@@ -76,11 +76,13 @@ fn no_message_waits_for_truncated_entries() {
     // The leader of term 2 overwrites entry 1. Run the stages of that step by hand, so that the old
     // entries become durable after `report_durable`, but before the new `Ready` is handled.
     replica.handle_event(append(3, 2, 1), &mut output).unwrap();
-    replica.report_durable(&mut output).unwrap();
+    replica.report_durable(&mut output);
     while disk.complete_one().is_some() {}
     replica.core.log().start_sync().unwrap();
     assert!(replica.core.log().is_idle());
     let ready = replica.core.consensus.next_ready().unwrap();
+    replica.core.hard_state.save(HardState { term: Term(2), ..replica.hard_state() });
+    finish_disk_tasks(&mut replica);
     replica.handle_ready(ready, &mut output).unwrap();
 
     // Let the replica finish. A `Ready` that still waited for entry 3 would stay in the pipeline.
@@ -92,11 +94,17 @@ fn no_message_waits_for_truncated_entries() {
     assert!(replica.core.pipeline.is_empty());
 }
 
+/// Runs the disk tasks without the step that would follow them.
+fn finish_disk_tasks(replica: &mut RaftReplica) {
+    let mut tasks = Vec::new();
+    replica.hand_over_tasks(&mut tasks);
+    for task in tasks {
+        task.run().deliver();
+    }
+    replica.core.hard_state.take_results().unwrap();
+}
+
 /// The private parts that the tests of the recovery modules drive directly.
 pub(crate) fn parts(replica: &mut RaftReplica) -> (&mut Core, &mut LogRepair, &mut TailRepair) {
     (&mut replica.core, &mut replica.log_repair, &mut replica.tail_repair)
-}
-
-pub(crate) fn restart_raft(replica: &mut RaftReplica) {
-    replica.restart_raft().unwrap();
 }

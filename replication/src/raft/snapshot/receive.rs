@@ -9,6 +9,9 @@
 //! `Ready` leads to `Receiver::install`, which replaces the state and the log. A snapshot that
 //! replaces a corrupt state under an intact log bypasses Raft.
 //!
+//! Each use of the files is an exclusive disk task, which borrows the transfer and returns it in a
+//! `Done`. The replica only keeps time meanwhile, so nothing else can ask for the transfer.
+//!
 //! An intact snapshot can be unreadable for this build, because it has a newer format or needs
 //! zstd. The sender's next snapshots will have the same problem, so its offers are declined for 1,
 //! 2, 4 and up to 1,024 election timeouts.
@@ -20,10 +23,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use strandline_disk::Disk;
-use strandline_engine::{CheckpointInstall, Error as EngineError, Index, InstallProgress};
+use strandline_engine::{CheckpointInstall, Engine, Error as EngineError, Index, InstallProgress};
 
 use super::CHUNK_LEN_MAX;
 use super::staging::{self, Staging, Wrote};
+use crate::disk_task::Pending;
 use crate::raft::applied_state::machine::SnapshotMeta;
 use crate::raft::core::Core;
 use crate::raft::message::{FileOffer, SnapshotBody};
@@ -54,6 +58,11 @@ pub(crate) struct Receiver {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     current: Option<Incoming>,
+    /// The task that has borrowed the transfer, and the progress before it.
+    task: Option<Pending<Done>>,
+    lent_progress: Option<Transfer>,
+    /// The task that removes the staged files.
+    clearing: Option<Pending<Result<()>>>,
     /// Set while an abandoned transfer may have left files. They are removed once the log grows
     /// past this index, which shows that no snapshot is needed.
     leftovers_until: Option<u64>,
@@ -92,12 +101,45 @@ struct Incoming {
     duplicates: u32,
     /// Set once all files are present and verification has started.
     install: Option<CheckpointInstall>,
-    /// Whether all files have been verified.
-    is_verified: bool,
+    /// Set once all files have been verified.
+    meta: Option<SnapshotMeta>,
     /// Whether the verified snapshot has been passed to Raft.
     is_given_to_raft: bool,
     /// Whether the verified snapshot waits for the log to become idle.
     waits_for_log: bool,
+}
+
+/// The result of an exclusive task.
+enum Done {
+    /// The staging directory is ready, or `None` if the disk has no room for the snapshot.
+    Started(Result<Option<Incoming>>),
+    /// Chunks were written. It is `false` if a file has failed its checksum too often.
+    Wrote(Incoming, Result<bool>),
+    /// The names of the files are durable, and the manifest has been read.
+    Sealed(Incoming, Result<Result<(), EngineError>>),
+    /// A table was verified, or was discarded as corrupt.
+    Verified(Incoming, BTreeSet<String>, Result<Verified>),
+    /// The snapshot has replaced the state, unless the disk was full.
+    Installed(Result<Arrival>),
+}
+
+enum Verified {
+    Part,
+    All,
+    /// The table will be fetched again.
+    Discarded,
+    Unusable(EngineError),
+}
+
+/// What the replica must do because the installation of a snapshot has ended.
+pub(crate) enum Arrival {
+    /// The snapshot has replaced the state and the log.
+    Installed(Installed),
+    /// It has replaced a corrupt state, and the log was kept. Raft must be restarted.
+    InstalledUnderLog(Installed),
+    /// The disk was full, and the store is unchanged. Raft must be restarted so that it forgets the
+    /// snapshot, and the leader will offer it again.
+    NoRoom,
 }
 
 /// A snapshot that has replaced the state. Pass it to [`Receiver::finish`].
@@ -106,6 +148,20 @@ pub(crate) struct Installed {
     from: ReplicaId,
     id: u64,
     pub(crate) index: Index,
+}
+
+/// Whether the disk could hold those of the offered files that it does not have yet.
+fn has_room_for(db: &Engine, disk: &dyn Disk, dir: &Path, files: &[FileOffer]) -> Result<bool> {
+    let Some(reserve) = db.reserve() else { return Ok(true) };
+
+    let mut present: BTreeSet<String> = db.files().into_keys().collect();
+    if disk.exists(dir)? {
+        present.extend(disk.list(dir)?);
+    }
+    let missing = files.iter().filter(|file| !present.contains(&file.name));
+
+    reserve.measure();
+    Ok(missing.map(|file| file.len).sum::<u64>() <= reserve.spare())
 }
 
 /// Whether a peer may create a file of this name, at this position in its offer.
@@ -136,6 +192,39 @@ fn validate_files(files: &[FileOffer]) -> Result<()> {
 }
 
 impl Incoming {
+    fn new(from: ReplicaId, id: u64, index: Index, staging: Staging) -> Self {
+        Self {
+            from,
+            id,
+            index,
+            staging,
+            next: (0, 0),
+            outstanding: BTreeSet::new(),
+            early: BTreeMap::new(),
+            idle_ticks: 0,
+            duplicates: 0,
+            install: None,
+            meta: None,
+            is_given_to_raft: false,
+            waits_for_log: false,
+        }
+    }
+
+    /// Verifies one more table.
+    fn verify_next(&mut self, db: &Engine, verified: &mut BTreeSet<String>) -> Result<Verified> {
+        let install = self.install.as_mut().expect("verification has begun");
+        Ok(match db.continue_install(install, verified) {
+            Ok(InstallProgress::Part) => Verified::Part,
+            Ok(InstallProgress::All) => Verified::All,
+            Ok(InstallProgress::Corrupt { name, .. }) if self.staging.reject(&name)? => {
+                Verified::Discarded
+            }
+            Ok(InstallProgress::Corrupt { error, .. }) => Verified::Unusable(error),
+            // This need not stop the replica. A failing disk will also fail another operation.
+            Err(error) => Verified::Unusable(error),
+        })
+    }
+
     /// Buffers a chunk. Returns `false` if it was not outstanding.
     fn accept(&mut self, position: Position, bytes: Bytes) -> Result<bool> {
         let at = usize::try_from(position.0).unwrap_or(usize::MAX);
@@ -227,6 +316,9 @@ impl Receiver {
             disk,
             dir: group_dir.join(INCOMING_DIR),
             current: None,
+            task: None,
+            lent_progress: None,
+            clearing: None,
             leftovers_until: Some(LOG_END_UNKNOWN),
             verified: BTreeSet::new(),
             lacks_room: false,
@@ -242,7 +334,7 @@ impl Receiver {
 
     /// Whether a snapshot has been verified and waits to be installed.
     pub(crate) fn is_verified(&self) -> bool {
-        self.current.as_ref().is_some_and(|incoming| incoming.is_verified)
+        self.current.as_ref().is_some_and(|incoming| incoming.meta.is_some())
     }
 
     /// The replica from which a snapshot is being received.
@@ -264,7 +356,7 @@ impl Receiver {
     }
 
     pub(crate) fn progress(&self) -> Option<Transfer> {
-        self.current.as_ref().map(|incoming| incoming.staging.transfer())
+        self.current.as_ref().map(|incoming| incoming.staging.transfer()).or(self.lent_progress)
     }
 
     /// Handles the leader's offer of the snapshot `id`, whose last entry is `index`.
@@ -312,31 +404,8 @@ impl Receiver {
 
         // The names come from a peer and become paths, so they are checked before any is used.
         validate_files(&files)?;
-        if !self.has_room_for(core, &files)? {
-            // A partial snapshot is useless, and would take the reserved space that the other
-            // groups on this disk need.
-            self.clear()?;
-            self.wait_for_room();
-            return Ok(());
-        }
-
-        let started =
-            self.start(core, (from, id), index, files).and_then(|()| self.proceed(core, output));
-        self.tolerate_full_disk(started)
-    }
-
-    /// Whether the disk could hold those of the offered files that it does not have yet.
-    fn has_room_for(&self, core: &Core, files: &[FileOffer]) -> Result<bool> {
-        let Some(reserve) = core.engine().reserve() else { return Ok(true) };
-
-        let mut present: BTreeSet<String> = core.engine().files().into_keys().collect();
-        if self.disk.exists(&self.dir)? {
-            present.extend(self.disk.list(&self.dir)?);
-        }
-        let missing = files.iter().filter(|file| !present.contains(&file.name));
-
-        reserve.measure();
-        Ok(missing.map(|file| file.len).sum::<u64>() <= reserve.spare())
+        self.start(core, (from, id), index, files);
+        Ok(())
     }
 
     /// Prepares the staging directory, keeping the offered files that it already holds.
@@ -346,28 +415,31 @@ impl Receiver {
         (from, id): (ReplicaId, u64),
         index: Index,
         files: Vec<FileOffer>,
-    ) -> Result<()> {
-        self.current = None;
+    ) {
         let offered: BTreeSet<&String> = files.iter().map(|file| &file.name).collect();
         self.verified.retain(|name| offered.contains(name));
-        let staging =
-            Staging::begin(Arc::clone(&self.disk), &self.dir, files, &core.engine().files())?;
-        self.current = Some(Incoming {
-            from,
-            id,
-            index,
-            staging,
-            next: (0, 0),
-            outstanding: BTreeSet::new(),
-            early: BTreeMap::new(),
-            idle_ticks: 0,
-            duplicates: 0,
-            install: None,
-            is_verified: false,
-            is_given_to_raft: false,
-            waits_for_log: false,
-        });
-        Ok(())
+
+        let earlier = self.current.take();
+        let db = core.engine().clone();
+        let disk = Arc::clone(&self.disk);
+        let dir = self.dir.clone();
+        let start = move || {
+            drop(earlier);
+            if !has_room_for(&db, &*disk, &dir, &files)? {
+                return Ok(None);
+            }
+            let staging = Staging::begin(disk, &dir, files, &db.files())?;
+            Ok(Some(Incoming::new(from, id, index, staging)))
+        };
+        self.task = Some(core.tasks.run_exclusive(move || Done::Started(start())));
+    }
+
+    /// Lends the transfer to an exclusive task.
+    fn lend(&mut self, core: &Core, work: impl FnOnce(Incoming, &Engine) -> Done + Send + 'static) {
+        self.lent_progress = self.progress();
+        let incoming = self.current.take().expect("a transfer is in progress");
+        let db = core.engine().clone();
+        self.task = Some(core.tasks.run_exclusive(move || work(incoming, &db)));
     }
 
     pub(crate) fn receive_chunk(
@@ -376,157 +448,206 @@ impl Receiver {
         (from, id): (ReplicaId, u64),
         position: Position,
         bytes: Bytes,
-        output: &mut Output,
     ) -> Result<()> {
         let Some(incoming) = &mut self.current else { return Ok(()) };
-        if (incoming.from, incoming.id) != (from, id) || !incoming.accept(position, bytes)? {
-            return Ok(());
+        if (incoming.from, incoming.id) == (from, id) && incoming.accept(position, bytes)? {
+            self.lend(core, |mut incoming, _| {
+                let written = incoming.write();
+                Done::Wrote(incoming, written)
+            });
         }
-        let written = incoming.write().and_then(|is_usable| {
-            if is_usable {
-                self.proceed(core, output)
-            } else {
-                self.reject(core, &"a file does not match its offered checksum", output)
-            }
-        });
-        self.tolerate_full_disk(written)
+        Ok(())
     }
 
     /// Handles the leader's notice that it has dropped the checkpoint.
-    pub(crate) fn receive_gone(&mut self, from: ReplicaId, id: u64) {
+    pub(crate) fn receive_gone(&mut self, core: &Core, from: ReplicaId, id: u64) {
         let needs_it = |incoming: &Incoming| {
             (incoming.from, incoming.id) == (from, id) && !incoming.staging.is_complete()
         };
         if self.current.as_ref().is_some_and(needs_it) {
-            self.abandon();
+            self.abandon(core);
+        }
+    }
+
+    /// Continues after the disk tasks that have ended.
+    pub(crate) fn take_results(
+        &mut self,
+        core: &mut Core,
+        output: &mut Output,
+    ) -> Result<Option<Arrival>> {
+        match Pending::take_from(&mut self.clearing) {
+            // If even the removal fails on a full disk, it is retried later.
+            Some(Err(error)) if error.is_full() => self.leftovers_until = Some(LOG_END_UNKNOWN),
+            cleared => cleared.unwrap_or(Ok(()))?,
+        }
+
+        let Some(done) = Pending::take_from(&mut self.task) else { return Ok(None) };
+        self.lent_progress = None;
+        let result = match done {
+            Done::Installed(arrival) => return Ok(Some(self.finish_install(core, arrival?))),
+            Done::Started(started) => {
+                started.map(|incoming| self.finish_start(core, incoming, output))
+            }
+            Done::Wrote(incoming, written) => {
+                self.current = Some(incoming);
+                written.map(|is_usable| {
+                    if is_usable {
+                        self.proceed(core, output);
+                    } else {
+                        self.reject(core, &"a file does not match its offered checksum", output);
+                    }
+                })
+            }
+            Done::Sealed(incoming, sealed) => {
+                self.current = Some(incoming);
+                sealed.map(|read| {
+                    if let Err(error) = read {
+                        self.back_off_if_incompatible(core, &error);
+                        self.reject(core, &error, output);
+                    }
+                })
+            }
+            Done::Verified(incoming, names, verified) => {
+                self.current = Some(incoming);
+                self.verified = names;
+                verified.and_then(|verified| self.finish_verifying(core, verified, output))
+            }
+        };
+
+        // A full disk ends the transfer but not the replica. The leader repeats its offer, and the
+        // transfer resumes from the staged files if the rest fits by then.
+        match result {
+            Err(error) if error.is_full() => self.wait_for_room(core),
+            result => result?,
+        }
+        Ok(None)
+    }
+
+    fn finish_start(&mut self, core: &Core, incoming: Option<Incoming>, output: &mut Output) {
+        if incoming.is_some() {
+            self.current = incoming;
+            self.proceed(core, output);
+        } else {
+            // A partial snapshot is useless, and would take the reserved space that the other
+            // groups on this disk need.
+            self.clear(core);
+            self.wait_for_room(core);
         }
     }
 
     /// Requests more chunks, or starts verification if all files are present.
-    fn proceed(&mut self, core: &Core, output: &mut Output) -> Result<()> {
-        let Some(incoming) = &mut self.current else { return Ok(()) };
+    fn proceed(&mut self, core: &Core, output: &mut Output) {
+        let Some(incoming) = &mut self.current else { return };
         incoming.fill_window(core, output);
         if !incoming.staging.is_complete() || incoming.install.is_some() {
-            return Ok(());
+            return;
         }
-        incoming.staging.seal()?;
-        match core.engine().begin_install(&self.dir) {
-            Ok(install) => incoming.install = Some(install),
-            Err(error) => {
+
+        let dir = self.dir.clone();
+        self.lend(core, move |mut incoming, db| {
+            let sealed = incoming.staging.seal().map_err(Error::from).map(|()| {
+                incoming.install = Some(db.begin_install(&dir)?);
+                Ok(())
+            });
+            Done::Sealed(incoming, sealed)
+        });
+    }
+
+    /// Retries a request, verifies a table or uses a verified snapshot.
+    pub(crate) fn tick(&mut self, core: &mut Core, output: &mut Output) -> Result<()> {
+        if let Some(sender) = &mut self.incompatible {
+            sender.ticks_left = sender.ticks_left.saturating_sub(1);
+        }
+        self.remove_leftovers(core);
+        let Some(incoming) = &mut self.current else { return Ok(()) };
+        incoming.idle_ticks += 1;
+
+        if incoming.is_given_to_raft {
+            // Raft ignored the snapshot, because the log had caught up in the meantime.
+            self.clear(core);
+        } else if incoming.meta.is_some() {
+            self.use_snapshot(core)?;
+        } else if incoming.install.is_some() && incoming.staging.is_complete() {
+            let mut names = std::mem::take(&mut self.verified);
+            self.lend(core, move |mut incoming, db| {
+                let verified = incoming.verify_next(db, &mut names);
+                Done::Verified(incoming, names, verified)
+            });
+        } else if incoming.outstanding.is_empty() && incoming.staging.pause().is_some() {
+            // This replica has paused its own requests, so the wait must not count as a stall.
+            incoming.idle_ticks = 0;
+        } else if incoming.idle_ticks > core.election_timeouts(STALL_TIMEOUTS) {
+            self.abandon(core);
+        } else {
+            incoming.retry(core, output);
+            incoming.fill_window(core, output);
+        }
+        Ok(())
+    }
+
+    fn finish_verifying(
+        &mut self,
+        core: &mut Core,
+        verified: Verified,
+        output: &mut Output,
+    ) -> Result<()> {
+        let incoming = self.current.as_mut().expect("the task has returned the transfer");
+        let install = incoming.install.as_ref().expect("verification has begun");
+        incoming.idle_ticks = 0;
+
+        match verified {
+            Verified::Part => {}
+            Verified::Discarded => {
+                incoming.reset_window();
+                incoming.fill_window(core, output);
+            }
+            Verified::All => match SnapshotMeta::decode(install.index(), install.machine_state()) {
+                Ok(meta) if meta.index >= incoming.index => {
+                    incoming.meta = Some(meta);
+                    self.unusable = None;
+                    self.incompatible = None;
+                    self.use_snapshot(core)?;
+                }
+                Ok(_) => self.reject(core, &"the snapshot is older than its offer", output),
+                Err(error) => self.reject(core, &error, output),
+            },
+            Verified::Unusable(error) => {
                 self.back_off_if_incompatible(core, &error);
-                self.reject(core, &error, output)?;
+                self.reject(core, &error, output);
             }
         }
         Ok(())
     }
 
-    /// Retries a request or verifies a table. Returns the snapshot if it has replaced a corrupt
-    /// state and the log was kept; Raft must then be restarted.
-    pub(crate) fn tick(
-        &mut self,
-        core: &mut Core,
-        output: &mut Output,
-    ) -> Result<Option<Installed>> {
-        if let Some(sender) = &mut self.incompatible {
-            sender.ticks_left = sender.ticks_left.saturating_sub(1);
-        }
-
-        let result = self.advance(core, output);
-        self.tolerate_full_disk(result)
-    }
-
-    fn advance(&mut self, core: &mut Core, output: &mut Output) -> Result<Option<Installed>> {
-        self.remove_leftovers(core.log().last())?;
-        let Some(incoming) = &mut self.current else { return Ok(None) };
-        incoming.idle_ticks += 1;
-        if incoming.install.is_some() && incoming.staging.is_complete() {
-            let Some(meta) = self.verify_next(core, output)? else { return Ok(None) };
-            return self.use_snapshot(core, &meta);
-        }
-        if incoming.outstanding.is_empty() && incoming.staging.pause().is_some() {
-            // This replica has paused its own requests, so the wait must not count as a stall.
-            incoming.idle_ticks = 0;
-        } else if incoming.idle_ticks > core.election_timeouts(STALL_TIMEOUTS) {
-            self.abandon();
-        } else {
-            incoming.retry(core, output);
-            incoming.fill_window(core, output);
-        }
-        Ok(None)
-    }
-
-    /// Verifies one more table. Returns the snapshot's metadata once all are verified.
-    fn verify_next(&mut self, core: &Core, output: &mut Output) -> Result<Option<SnapshotMeta>> {
-        let Some(incoming) = &mut self.current else { return Ok(None) };
-        let Some(install) = &mut incoming.install else { return Ok(None) };
-        if incoming.is_given_to_raft {
-            // Raft ignored the snapshot, because the log had caught up in the meantime.
-            return self.clear().map(|()| None);
-        }
-
-        let reason = match core.engine().continue_install(install, &mut self.verified) {
-            Ok(InstallProgress::Part) => {
-                incoming.idle_ticks = 0;
-                return Ok(None);
-            }
-            Ok(InstallProgress::All) => {
-                match SnapshotMeta::decode(install.index(), install.machine_state()) {
-                    Ok(meta) if meta.index >= incoming.index => {
-                        incoming.is_verified = true;
-                        self.unusable = None;
-                        self.incompatible = None;
-                        return Ok(Some(meta));
-                    }
-                    Ok(_) => "the snapshot is older than its offer".to_owned(),
-                    Err(error) => error.to_string(),
-                }
-            }
-            Ok(InstallProgress::Corrupt { name, error }) => {
-                if incoming.staging.reject(&name)? {
-                    incoming.idle_ticks = 0;
-                    incoming.reset_window();
-                    incoming.fill_window(core, output);
-                    return Ok(None);
-                }
-                error.to_string()
-            }
-            // This need not stop the replica. A failing disk will also fail another operation.
-            Err(error) => {
-                self.back_off_if_incompatible(core, &error);
-                error.to_string()
-            }
-        };
-
-        self.reject(core, &reason, output).map(|()| None)
-    }
-
     /// Uses a verified snapshot. If it replaces a corrupt state and matches the log, it is
     /// installed here and the log is kept. Otherwise it is passed to Raft. If neither is possible
     /// yet, the next tick tries again.
-    fn use_snapshot(&mut self, core: &mut Core, meta: &SnapshotMeta) -> Result<Option<Installed>> {
+    fn use_snapshot(&mut self, core: &mut Core) -> Result<()> {
+        let Some(incoming) = &mut self.current else { return Ok(()) };
+        let Some(meta) = &incoming.meta else { return Ok(()) };
+
         // Raft adopts a snapshot's membership at once, so no apply task may report older changes
         // afterwards. An obsolete snapshot need not wait, because Raft ignores it.
         let is_obsolete = meta.index < committed_in_log(core) && !core.apply_tracker.is_corrupt();
         if !core.apply_tracker.is_idle() && !is_obsolete {
-            return Ok(None);
+            return Ok(());
         }
 
-        let Some(incoming) = &mut self.current else { return Ok(None) };
         if keeps_log(core, meta.index, meta.term) {
             // Raft restarts after the installation, and reads only the durable part of the log.
             // Appends are dropped until all entries are durable.
             if !core.log().is_idle() || core.consensus.is_leader() {
                 incoming.waits_for_log = true;
                 incoming.idle_ticks = 0;
-                return Ok(None);
+                return Ok(());
             }
-            let (installed, install) = self.take_verified(meta.index)?;
-            assert!(
-                core.apply_tracker.is_idle(),
-                "no task applies entries while the state is replaced"
-            );
-            core.engine().install_under_log(&install)?;
-            return Ok(Some(installed));
+
+            let index = meta.index;
+            self.start_install(core, index, |db, install, installed| {
+                db.install_under_log(&install)?;
+                Ok(Arrival::InstalledUnderLog(installed))
+            });
+            return Ok(());
         }
 
         // Raft accepts a snapshot only from its leader, and the sender may have been deposed during
@@ -534,74 +655,78 @@ impl Receiver {
         // current leader.
         if let Some(leader) = core.consensus.leader()
             && !core.consensus.is_leader()
-            && !core.pipeline.is_stalled()
+            && !core.is_stalled()
         {
             incoming.is_given_to_raft = true;
             core.consensus.receive_snapshot(leader, meta)?;
         }
-        Ok(None)
+        Ok(())
     }
 
-    /// Replaces the state and the log with the snapshot that Raft has accepted.
-    ///
-    /// Returns `None` if the disk is full. The store is then unchanged, Raft must be restarted so
-    /// that it forgets the snapshot, and the leader will offer it again.
-    pub(crate) fn install(&mut self, core: &mut Core, index: Index) -> Result<Option<Installed>> {
-        let (installed, install) = self.take_verified(index)?;
+    /// Starts to replace the state and the log with the snapshot that Raft has accepted.
+    pub(crate) fn install(&mut self, core: &Core, index: Index) -> Result<()> {
+        if !self.is_verified() {
+            let reason =
+                format!("cannot install the snapshot at index {index}: it was not received");
+            return Err(Error::Stopped { reason });
+        }
 
         // The installation discards the whole log and the old state.
         let committed = core.apply_tracker.committed();
         assert!(index >= committed, "snapshot {index} lacks the committed entry {committed}");
+
+        self.start_install(core, index, move |db, install, installed| match db.install(&install) {
+            Err(error) if error.is_full() && db.applied() < index => {
+                drop(install);
+                // Raft will restart, and reads only the durable part of the log.
+                db.log().sync().map_err(EngineError::from)?;
+                Ok(Arrival::NoRoom)
+            }
+            result => Ok(result.map(|()| Arrival::Installed(installed))?),
+        });
+        Ok(())
+    }
+
+    fn start_install(
+        &mut self,
+        core: &Core,
+        index: Index,
+        work: impl FnOnce(&Engine, CheckpointInstall, Installed) -> Result<Arrival> + Send + 'static,
+    ) {
+        assert!(self.is_verified(), "every table of a snapshot is verified before it is installed");
         assert!(
             core.apply_tracker.is_idle(),
             "no task applies entries while the state is replaced"
         );
 
-        match core.engine().install(&install) {
-            Err(error) if error.is_full() && core.engine().applied() < index => {
-                drop(install);
-                self.wait_for_room();
-                // The caller restarts Raft, which reads only the durable part of the log.
-                core.engine().log().sync().map_err(strandline_engine::Error::from)?;
-                return Ok(None);
-            }
-            result => result?,
-        }
-
-        // The applied index, the terms and the cached entries in memory still describe the old
-        // state and the discarded log.
-        core.apply_tracker.reload();
-        core.apply_tracker.commit(index);
-        let terms = core.apply_tracker.terms();
-        core.consensus.log_mut().reset_after_snapshot(terms);
-        core.pipeline.snapshot_installed(index);
-        Ok(Some(installed))
+        self.lend(core, move |Incoming { from, id, index: offered, install, .. }, db| {
+            let install = install.expect("it was verified");
+            assert!(install.index() == index && offered <= index, "this is the verified snapshot");
+            Done::Installed(work(db, install, Installed { from, id, index }))
+        });
     }
 
-    fn take_verified(&mut self, index: Index) -> Result<(Installed, CheckpointInstall)> {
-        let is_verified = self.is_verified();
-        let Some(Incoming { from, id, index: offered, install: Some(install), .. }) =
-            self.current.take()
-        else {
-            let reason =
-                format!("cannot install the snapshot at index {index}: it was not received");
-            return Err(Error::Stopped { reason });
-        };
-        assert!(is_verified, "every table of a snapshot is verified before it is installed");
-        assert!(install.index() == index && offered <= index, "this is the verified snapshot");
-        Ok((Installed { from, id, index }, install))
+    fn finish_install(&mut self, core: &mut Core, arrival: Arrival) -> Arrival {
+        match &arrival {
+            // The applied index, the terms and the cached entries in memory still describe the old
+            // state and the discarded log.
+            Arrival::Installed(Installed { index, .. }) => {
+                core.apply_tracker.reload();
+                core.apply_tracker.commit(*index);
+                let terms = core.apply_tracker.terms();
+                core.consensus.log_mut().reset_after_snapshot(terms);
+                core.pipeline.snapshot_installed(*index);
+            }
+            Arrival::InstalledUnderLog(_) => {}
+            Arrival::NoRoom => self.wait_for_room(core),
+        }
+        arrival
     }
 
     /// Removes the staged files of an installed snapshot and notifies its sender.
-    pub(crate) fn finish(
-        &mut self,
-        core: &Core,
-        installed: &Installed,
-        output: &mut Output,
-    ) -> Result<()> {
-        self.clear()?;
+    pub(crate) fn finish(&mut self, core: &Core, installed: &Installed, output: &mut Output) {
+        self.clear(core);
         core.send(installed.from, SnapshotBody::Done { id: installed.id, installed: true }, output);
-        Ok(())
     }
 
     /// Declines the next offers of the current sender if `error` says that only another build could
@@ -626,62 +751,50 @@ impl Receiver {
     }
 
     /// Discards a snapshot that is corrupt or has a newer format, and notifies its sender.
-    fn reject(&mut self, core: &Core, reason: &dyn Display, output: &mut Output) -> Result<()> {
-        let Some(&Incoming { from, id, .. }) = self.current.as_ref() else { return Ok(()) };
+    fn reject(&mut self, core: &Core, reason: &dyn Display, output: &mut Output) {
+        let Some(&Incoming { from, id, .. }) = self.current.as_ref() else { return };
         self.unusable = Some((reason.to_string(), core.apply_tracker.applied()));
-        self.clear()?;
+        self.clear(core);
         core.send(from, SnapshotBody::Done { id, installed: false }, output);
-        Ok(())
     }
 
     /// Ends the transfer and leaves its files for the next one.
-    pub(crate) fn abandon(&mut self) {
-        self.current = None;
+    pub(crate) fn abandon(&mut self, core: &Core) {
+        // Dropping an installation removes the tables that it has linked.
+        if let Some(incoming) = self.current.take() {
+            core.tasks.run(move || drop(incoming));
+        }
         self.leftovers_until = Some(LOG_END_UNKNOWN);
     }
 
-    fn wait_for_room(&mut self) {
-        self.abandon();
+    fn wait_for_room(&mut self, core: &Core) {
+        self.abandon(core);
         self.lacks_room = true;
     }
 
-    /// A full disk ends the transfer but not the replica. The leader repeats its offer, and the
-    /// transfer resumes from the staged files if the rest fits by then.
-    fn tolerate_full_disk<T: Default>(&mut self, result: Result<T>) -> Result<T> {
-        match result {
-            Err(error) if error.is_full() => {
-                self.wait_for_room();
-                Ok(T::default())
-            }
-            result => result,
-        }
-    }
-
-    /// Removes all staged files. If even that fails on a full disk, it is retried later.
-    fn clear(&mut self) -> Result<()> {
-        self.current = None;
+    /// Ends the transfer, and starts to remove all staged files.
+    fn clear(&mut self, core: &Core) {
+        self.abandon(core);
         self.leftovers_until = None;
         self.lacks_room = false;
-        if !self.disk.exists(&self.dir)? {
-            return Ok(());
-        }
-        match staging::clear(&*self.disk, &self.dir) {
-            Err(error) if error.is_full() => {
-                self.abandon();
-                Ok(())
+
+        let disk = Arc::clone(&self.disk);
+        let dir = self.dir.clone();
+        self.clearing = Some(core.tasks.run(move || {
+            if disk.exists(&dir)? {
+                staging::clear(&*disk, &dir)?;
             }
-            cleared => Ok(cleared?),
-        }
+            Ok(())
+        }));
     }
 
-    /// Removes the files of an abandoned transfer once the log grows again. `last` is the log's
-    /// last index.
-    fn remove_leftovers(&mut self, last: u64) -> Result<()> {
+    /// Removes the files of an abandoned transfer once the log grows again.
+    fn remove_leftovers(&mut self, core: &Core) {
+        let last = core.log().last();
         match self.leftovers_until {
-            Some(until) if self.current.is_none() && last > until => return self.clear(),
+            Some(until) if self.current.is_none() && last > until => self.clear(core),
             Some(until) => self.leftovers_until = Some(until.min(last)),
             None => {}
         }
-        Ok(())
     }
 }

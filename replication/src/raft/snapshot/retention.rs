@@ -27,7 +27,10 @@
 //! | more, or the disk is full | drops the pin |
 //!
 //! In the second row the peer gains on the writers, and the log grows by at most half the
-//! allowance. The third row is for a peer that has stalled, which writers do not wait for.
+//! allowance. But the group commits without this peer, so writers are held back for it in at most
+//! [`SPARE_COST_PERCENT`] of the ticks. Ticks in which the peer waits for the leader's own limit on
+//! snapshots do not count. The third row is for a peer that has stalled, or is too slow to gain on
+//! the writers at that cost.
 
 use strandline_disk::canary;
 use strandline_engine::Index;
@@ -35,6 +38,9 @@ use strandline_wal::{Lsn, Stats};
 
 use super::send::{Pin, Sender};
 use crate::raft::core::Core;
+
+/// The share of their rate that writers give up for a peer that the quorum does not need.
+pub(crate) const SPARE_COST_PERCENT: u64 = 30;
 
 /// A witness flushes after this many entries. It has no data to fill a memtable, and its log cannot
 /// be trimmed without a flush.
@@ -60,6 +66,8 @@ pub(crate) struct Retention {
     /// Whether the log was idle at that check, and has hardly grown since.
     is_idle: bool,
     throttle: Option<Throttle>,
+    /// The time for which writers have been held back beyond their share, in percent of a tick.
+    overtime: u64,
 }
 
 /// The budget of the writers while a peer catches up, as of the last tick.
@@ -82,12 +90,21 @@ impl Retention {
         self.throttle.is_some_and(|throttle| {
             core.consensus.is_leader()
                 && !throttle.is_stalled(core)
+                && (self.overtime < 100 || canary!("raft/limping-peer-holds-writers"))
                 && i128::from(core.log().bytes_after(throttle.last)) >= throttle.credit
         })
     }
 
+    /// Whether there is a peer for which proposals wait now and then.
+    pub(crate) fn has_throttle(&self) -> bool {
+        self.throttle.is_some()
+    }
+
     /// Trims the entries that are no longer needed, and updates the writers' budget.
     pub(crate) fn tick(&mut self, core: &mut Core, sender: &mut Sender) {
+        let held = if self.is_throttling(core) && !sender.has_requests() { 100 } else { 0 };
+        self.overtime = (self.overtime + held).saturating_sub(SPARE_COST_PERCENT);
+
         if core.options.is_witness
             && !core.apply_tracker.is_corrupt()
             && core.apply_tracker.applied().0 - core.apply_tracker.flushed().0

@@ -7,19 +7,22 @@
 //! 4. `Sender::finish` reports the result to Raft and releases the checkpoint. The log stays pinned
 //!    until the peer has nearly caught up.
 //!
-//! A transfer lives only in memory, and ends when this replica stops leading.
+//! A transfer lives only in memory, and ends when this replica stops leading. Disk tasks take the
+//! checkpoints and read the chunks, and `Sender::take_results` continues when they have ended.
 //!
 //! A *checkpoint* is the manifest and the tables that hold the state at the flushed index. To *pin*
 //! a checkpoint or the log is to keep compaction or trimming from deleting what the peer needs.
 //! `retention` limits how large a pinned log may grow.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use strandline_disk::Pacer;
 use strandline_engine::{Checkpoint, CheckpointFile, Index};
 
 use super::CHUNK_LEN_MAX;
+use crate::disk_task::Pending;
 use crate::raft::applied_state::machine::{SnapshotMeta, malformed_local_state};
 use crate::raft::core::Core;
 use crate::raft::message::{FileOffer, SnapshotBody};
@@ -66,16 +69,30 @@ pub(crate) struct Sender {
     corrupt: BTreeSet<ReplicaId>,
     /// Bytes that may still be sent in this tick. A negative value is borrowed from later ticks.
     budget: i64,
-    /// Makes the reads yield to the logs on the same device.
+    /// Makes the reads yield to the logs on the same device. A running read has it.
     pacer: Option<Pacer>,
+    /// The checkpoints that are being taken for peers. That may wait for a write of the manifest.
+    preparing: BTreeMap<ReplicaId, Pending<Checkpoint>>,
+    /// The peer for which Raft wants a newer snapshot, and the checkpoint that may provide it.
+    refreshing: Option<(ReplicaId, Pending<Checkpoint>)>,
+    reading: Option<Pending<(Pacer, Vec<Chunk>)>>,
     /// The number of checkpoints prepared for sending.
     count: u64,
+}
+
+/// The result of a request.
+struct Chunk {
+    peer: ReplicaId,
+    id: u64,
+    request: ChunkRequest,
+    /// `None` if the request is out of bounds.
+    bytes: strandline_engine::Result<Option<Bytes>>,
 }
 
 /// The transfer to one peer. Positions count bytes through the concatenated files.
 struct Outgoing {
     id: u64,
-    checkpoint: Checkpoint,
+    checkpoint: Arc<Checkpoint>,
     /// Whether the entries after the checkpoint are kept for the peer.
     pins_log: bool,
     offer: SnapshotBody,
@@ -109,7 +126,7 @@ impl Outgoing {
         let SnapshotMeta { index, term, membership } = meta;
         Self {
             id,
-            checkpoint,
+            checkpoint: Arc::new(checkpoint),
             pins_log: true,
             offer: SnapshotBody::Offer { id, index, term, membership, files },
             idle_ticks: 0,
@@ -170,15 +187,22 @@ fn must_delay_witness(core: &Core, rejoin: &Rejoin, witness: ReplicaId, index: I
         && !core.consensus.is_quorum(complete.map(|peer| peer.id))
 }
 
-/// Tells Raft about the latest checkpoint, if it has asked for a newer one.
-fn refresh_snapshot_meta(core: &mut Core) -> Result<()> {
+fn has_requests(transfers: &BTreeMap<ReplicaId, Outgoing>) -> bool {
+    transfers.values().any(|transfer| !transfer.queue.is_empty())
+}
+
+fn take_checkpoint(core: &Core) -> Pending<Checkpoint> {
+    let db = core.engine().clone();
+    core.tasks.run(move || db.checkpoint())
+}
+
+/// Tells Raft about the latest checkpoint, because it has asked for a newer one for `peer`.
+fn refresh_snapshot_meta(core: &mut Core, peer: ReplicaId, checkpoint: &Checkpoint) -> Result<()> {
     if core.lacks_state() {
         return Ok(());
     }
-    let Some(peer) = core.consensus.take_snapshot_wanted() else { return Ok(()) };
-    let flushed = core.engine().flushed();
-    if flushed > Index(0) {
-        let meta = SnapshotMeta::decode(flushed, &core.engine().machine_state())
+    if checkpoint.index() > Index(0) {
+        let meta = SnapshotMeta::decode(checkpoint.index(), checkpoint.machine_state())
             .map_err(malformed_local_state)?;
         let lists_peer = meta.membership.contains(peer);
         core.consensus.set_snapshot_meta(meta);
@@ -208,9 +232,16 @@ impl Sender {
         }
     }
 
+    /// Whether a peer has asked for more chunks than this replica has been allowed to send.
+    pub(super) fn has_requests(&self) -> bool {
+        has_requests(&self.transfers)
+    }
+
     /// Abandons all transfers.
     pub(crate) fn clear(&mut self) {
         self.transfers.clear();
+        self.preparing.clear();
+        self.refreshing = None;
         self.catching_up.clear();
         self.corrupt.clear();
     }
@@ -235,31 +266,72 @@ impl Sender {
         })
     }
 
-    /// Offers a snapshot to `to`, or repeats the current offer. Reports a failure to Raft if there
-    /// is no suitable checkpoint.
-    pub(crate) fn offer(
+    /// Repeats the current offer to `to`, or starts to take a checkpoint for a new one.
+    pub(crate) fn offer(&mut self, core: &mut Core, to: ReplicaId, output: &mut Output) {
+        if let Some(transfer) = self.transfers.get(&to) {
+            core.send(to, transfer.offer.clone(), output);
+        } else if core.lacks_state() {
+            core.consensus.report_snapshot(to, false);
+        } else {
+            self.preparing.entry(to).or_insert_with(|| take_checkpoint(core));
+        }
+    }
+
+    /// Continues after the disk tasks that have ended.
+    pub(crate) fn take_results(
         &mut self,
         core: &mut Core,
         rejoin: &Rejoin,
-        to: ReplicaId,
         output: &mut Output,
-    ) {
-        if !self.transfers.contains_key(&to) {
-            let Some(transfer) = self.prepare(core, rejoin, to) else {
-                return core.consensus.report_snapshot(to, false);
-            };
-            self.transfers.insert(to, transfer);
+    ) -> Result<()> {
+        if !core.consensus.is_leader() {
+            self.clear();
         }
-        core.send(to, self.transfers[&to].offer.clone(), output);
+        if let Some((peer, refresh)) = &self.refreshing
+            && let Some(checkpoint) = refresh.take()
+        {
+            refresh_snapshot_meta(core, *peer, &checkpoint)?;
+            self.refreshing = None;
+        }
+
+        let taken = self.preparing.iter().filter_map(|(to, task)| Some((*to, task.take()?)));
+        for (to, checkpoint) in taken.collect::<Vec<_>>() {
+            self.preparing.remove(&to);
+            if let Some(transfer) = self.prepare(core, rejoin, to, checkpoint) {
+                core.send(to, transfer.offer.clone(), output);
+                self.transfers.insert(to, transfer);
+                continue;
+            }
+
+            // The peer or Raft will ask again, and the checkpoint should be new enough by then.
+            core.consensus.report_snapshot(to, false);
+            if self.is_corrupt(to) && !core.lacks_state() {
+                core.apply_tracker.request_flush();
+            }
+        }
+
+        if let Some((pacer, chunks)) = Pending::take_from(&mut self.reading) {
+            self.pacer = Some(pacer);
+            for chunk in chunks {
+                self.send_chunk(core, chunk, output);
+            }
+            self.read_chunks(core);
+        }
+        Ok(())
     }
 
-    /// Starts a transfer of the current checkpoint. Returns `None` if this replica has no state,
-    /// the checkpoint's membership does not list `to`, or `to` is a witness that must wait.
-    fn prepare(&mut self, core: &Core, rejoin: &Rejoin, to: ReplicaId) -> Option<Outgoing> {
+    /// Starts a transfer of `checkpoint`. Returns `None` if this replica has no state, the
+    /// checkpoint's membership does not list `to`, or `to` is a witness that must wait.
+    fn prepare(
+        &mut self,
+        core: &Core,
+        rejoin: &Rejoin,
+        to: ReplicaId,
+        checkpoint: Checkpoint,
+    ) -> Option<Outgoing> {
         if core.lacks_state() {
             return None;
         }
-        let checkpoint = core.engine().checkpoint();
         let meta = SnapshotMeta::decode(checkpoint.index(), checkpoint.machine_state()).ok();
         let meta = meta.filter(|meta| meta.membership.contains(to))?;
         self.count += 1;
@@ -280,7 +352,6 @@ impl Sender {
     pub(crate) fn receive_wanted(
         &mut self,
         core: &mut Core,
-        rejoin: &Rejoin,
         from: ReplicaId,
         index: Index,
         output: &mut Output,
@@ -293,9 +364,8 @@ impl Sender {
             return;
         }
         if core.engine().flushed() >= index {
-            self.offer(core, rejoin, from, output);
-        }
-        if !self.transfers.contains_key(&from) {
+            self.offer(core, from, output);
+        } else if !self.transfers.contains_key(&from) {
             // The peer will ask again, and the checkpoint should be new enough by then.
             core.apply_tracker.request_flush();
         }
@@ -322,7 +392,7 @@ impl Sender {
         if transfer.queue.len() < QUEUE_MAX && !transfer.queue.contains(&request) {
             transfer.queue.push_back(request);
         }
-        self.send_chunks(core, output);
+        self.read_chunks(core);
     }
 
     /// Ends a transfer and reports the result to Raft. Returns `false` if `id` is not current.
@@ -349,12 +419,14 @@ impl Sender {
     }
 
     /// Refills the send budget, repeats offers and abandons stalled transfers.
-    pub(crate) fn tick(&mut self, core: &mut Core, output: &mut Output) -> Result<()> {
+    pub(crate) fn tick(&mut self, core: &mut Core, output: &mut Output) {
         if !core.consensus.is_leader() {
-            self.clear();
-            return Ok(());
+            return self.clear();
         }
-        refresh_snapshot_meta(core)?;
+        if self.refreshing.is_none() && !core.lacks_state() {
+            let wanted = core.consensus.take_snapshot_wanted();
+            self.refreshing = wanted.map(|peer| (peer, take_checkpoint(core)));
+        }
 
         // Each tick adds `rate` to the budget, which never exceeds `rate`. A whole chunk is sent
         // while any budget is left, so the budget can be negative. That debt is capped at the
@@ -375,8 +447,7 @@ impl Sender {
             }
             true
         });
-        self.send_chunks(core, output);
-        Ok(())
+        self.read_chunks(core);
     }
 
     /// Keeps pinning the log for a peer until the next trim would spare it anyway, or until it stops
@@ -394,45 +465,68 @@ impl Sender {
         });
     }
 
-    /// Serves the queued requests round-robin until the tick's budget is used up, or the disk's
-    /// I/O budget asks for a pause.
-    fn send_chunks(&mut self, core: &mut Core, output: &mut Output) {
-        let pacer = self.pacer.get_or_insert_with(|| core.engine().pacer().urgent());
-        while self.budget > 0
-            && pacer.pause().is_none()
-            && self.transfers.values().any(|transfer| !transfer.queue.is_empty())
-        {
-            self.transfers.retain(|peer, transfer| {
-                if self.budget <= 0 {
-                    return true;
-                }
-                let Some(ChunkRequest { file, offset, len }) = transfer.queue.pop_front() else {
-                    return true;
-                };
+    /// Starts to read the queued requests round-robin until the tick's budget is used up, unless a
+    /// read is running or the disk's I/O budget asks for a pause.
+    fn read_chunks(&mut self, core: &Core) {
+        if self.reading.is_some() || self.pacer.as_ref().is_some_and(|one| one.pause().is_some()) {
+            return;
+        }
 
-                let id = transfer.id;
-                let at = usize::try_from(file).unwrap_or(usize::MAX);
-                let wanted = usize::try_from(len.min(CHUNK_LEN_MAX)).expect("a chunk is small");
-                let read = pacer.run(wanted, || transfer.checkpoint.read(at, offset, wanted));
-                match read.map(|found| found.map(Bytes::from_owner)) {
-                    Ok(Some(bytes)) => {
-                        transfer.advance(file, offset.saturating_add(u64::from(len)));
-                        transfer.sent += bytes.len() as u64;
-                        self.budget -= i64::try_from(bytes.len()).expect("a chunk is small");
-                        core.send(*peer, SnapshotBody::Chunk { id, file, offset, bytes }, output);
-                        true
-                    }
-                    Ok(None) => true,
-                    // If the current state still uses the unreadable file, the state is now known
-                    // to be corrupt and another replica will lead. Otherwise the next checkpoint
-                    // does not contain the file.
-                    Err(_) => {
-                        core.send(*peer, SnapshotBody::Gone { id }, output);
-                        core.consensus.report_snapshot(*peer, false);
-                        false
-                    }
+        // The pacer is asked between two reads, so one read must not be long.
+        let mut reads = Vec::new();
+        let mut len = 0;
+        while self.budget > 0 && len < Pacer::SLICE_LEN && has_requests(&self.transfers) {
+            for (peer, transfer) in &mut self.transfers {
+                if self.budget > 0
+                    && let Some(request) = transfer.queue.pop_front()
+                {
+                    let wanted = request.len.min(CHUNK_LEN_MAX);
+                    self.budget -= i64::from(wanted);
+                    len += wanted as usize;
+                    reads.push((*peer, transfer.id, request, Arc::clone(&transfer.checkpoint)));
                 }
-            });
+            }
+        }
+        if reads.is_empty() {
+            return;
+        }
+
+        let mut pacer = self.pacer.take().unwrap_or_else(|| core.engine().pacer().urgent());
+        self.reading = Some(core.tasks.run(move || {
+            let mut chunks = Vec::new();
+            for (peer, id, request, checkpoint) in reads {
+                let at = usize::try_from(request.file).unwrap_or(usize::MAX);
+                let wanted = request.len.min(CHUNK_LEN_MAX) as usize;
+                let read = pacer.run(wanted, || checkpoint.read(at, request.offset, wanted));
+                let bytes = read.map(|found| found.map(Bytes::from_owner));
+                chunks.push(Chunk { peer, id, request, bytes });
+            }
+            (pacer, chunks)
+        }));
+    }
+
+    fn send_chunk(&mut self, core: &mut Core, chunk: Chunk, output: &mut Output) {
+        let Chunk { peer, id, request: ChunkRequest { file, offset, len }, bytes } = chunk;
+        let Some(transfer) = self.transfers.get_mut(&peer).filter(|transfer| transfer.id == id)
+        else {
+            return;
+        };
+
+        match bytes {
+            Ok(Some(bytes)) => {
+                transfer.advance(file, offset.saturating_add(u64::from(len)));
+                transfer.sent += bytes.len() as u64;
+                core.send(peer, SnapshotBody::Chunk { id, file, offset, bytes }, output);
+            }
+            Ok(None) => {}
+            // If the current state still uses the unreadable file, the state is now known to be
+            // corrupt and another replica will lead. Otherwise the next checkpoint does not contain
+            // the file.
+            Err(_) => {
+                core.send(peer, SnapshotBody::Gone { id }, output);
+                core.consensus.report_snapshot(peer, false);
+                self.transfers.remove(&peer);
+            }
         }
     }
 }

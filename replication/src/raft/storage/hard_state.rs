@@ -13,6 +13,8 @@
 //! ```
 //!
 //! After a failed write or sync the content of the file is unknown, and the replica stops.
+//!
+//! Each save also raises a [watermark](crate::watermark), which reveals an older copy of the file.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,6 +23,7 @@ use strandline_disk::{Disk, File, OpenMode, canary, replace_file, twice};
 use strandline_engine::Index;
 
 use crate::ids::DirectoryId;
+use crate::watermark::Watermark;
 use crate::{Error, ReplicaId, Result, Term};
 
 /// The name of the file in the group's directory.
@@ -121,6 +124,17 @@ pub(crate) struct HardStateFile {
     path: PathBuf,
     state: HardState,
     sequence: u64,
+    /// The lower sequence number of the last save, which either slot reaches, and its term.
+    watermark: Watermark<2>,
+    /// The term in the watermark, if that proves the file outdated.
+    later_term: Option<Term>,
+    /// Whether a write has failed, and may have torn its slot.
+    has_failed: bool,
+}
+
+/// The number of slots that a save writes.
+pub(super) fn slots_per_save() -> usize {
+    if canary!("raft/hard-state-written-once") { 1 } else { 2 }
 }
 
 /// Encodes a whole slot.
@@ -227,7 +241,8 @@ fn newest(slots: &Slots) -> Option<(HardState, u64)> {
 }
 
 impl HardStateFile {
-    /// Opens the file in `dir`, if it exists, and increments the open count.
+    /// Opens the file in `dir`, if it exists, and increments the open count. A file that is
+    /// [outdated](Self::later_term) is left as it is.
     ///
     /// # Errors
     ///
@@ -242,7 +257,17 @@ impl HardStateFile {
         let Some((mut state, sequence)) = newest(&slots) else {
             return Err(both_invalid(path, slots));
         };
-        let mut opened = Self { file, path, state, sequence };
+        let watermark = Watermark::open(disk, &path);
+        let later_term = watermark
+            .read()
+            .filter(|[saved, _]| *saved > sequence && !canary!("raft/forgotten-vote-unnoticed"))
+            .map(|[_, term]| Term(term));
+        let mut opened =
+            Self { file, path, state, sequence, watermark, later_term, has_failed: false };
+        if later_term.is_some() {
+            return Ok(Some(opened));
+        }
+
         // After a process crash the file's name and content may exist only in the page cache. The
         // directory sync and the save make both durable.
         disk.sync_dir(dir)?;
@@ -255,10 +280,22 @@ impl HardStateFile {
     pub(crate) fn create(disk: &dyn Disk, dir: &Path, state: HardState) -> Result<Self> {
         let path = dir.join(HARD_STATE_FILE);
 
-        // Slot 0 holds the even sequence numbers, so the first save starts with slot 1.
-        replace_file(disk, &path, &[encode(&state, 2), encode(&state, 1)].concat())?;
+        // Slot 0 holds the even sequence numbers, so the first save starts with slot 1. A file that
+        // replaces another starts above the watermark of that one.
+        let watermark = Watermark::open(disk, &path);
+        let sequence = watermark.read().map_or(2, |[saved, _]| (saved + 3).next_multiple_of(2));
+        let slots = [encode(&state, sequence), encode(&state, sequence - 1)];
+        replace_file(disk, &path, &slots.concat())?;
+        watermark.write([sequence - 1, state.term.0]);
+
         let file = disk.open(&path, OpenMode::Write)?;
-        Ok(Self { file, path, state, sequence: 2 })
+        Ok(Self { file, path, state, sequence, watermark, later_term: None, has_failed: false })
+    }
+
+    /// If the file is older than its watermark, the term of a save that it lacks. Such a file must
+    /// be replaced before it is used.
+    pub(crate) fn later_term(&self) -> Option<Term> {
+        self.later_term
     }
 
     pub(crate) fn get(&self) -> HardState {
@@ -267,23 +304,38 @@ impl HardStateFile {
 
     /// Writes and syncs a new state. After an error the replica must stop.
     pub(crate) fn save(&mut self, state: HardState) -> Result<()> {
+        for _ in 0..slots_per_save() {
+            self.write_slot(state)?;
+        }
+        self.raise_watermark();
+        Ok(())
+    }
+
+    /// Ends a save whose slots are durable.
+    pub(super) fn raise_watermark(&self) {
+        self.watermark.write([self.sequence - 1, self.state.term.0]);
+    }
+
+    /// Writes and syncs the older or invalid slot. The other one is not touched meanwhile, so it
+    /// holds a valid state if a crash tears this write.
+    pub(super) fn write_slot(&mut self, state: HardState) -> Result<()> {
         assert!(state.term >= self.state.term, "the term never decreases");
         assert_eq!(
             (state.cluster, state.directory),
             (self.state.cluster, self.state.directory),
             "a directory keeps its cluster and its id"
         );
-
-        let slots = if canary!("raft/hard-state-written-once") { 1 } else { 2 };
-        for _ in 0..slots {
-            // The older or invalid slot is written first, and is synced before the other is
-            // touched. If a crash tears either write, the other slot holds a valid state.
-            let sequence = self.sequence + 1;
-            self.file.write_at(&encode(&state, sequence), SLOT_LEN * (sequence % 2))?;
-            self.file.sync()?;
-            self.state = state;
-            self.sequence = sequence;
+        if std::mem::replace(&mut self.has_failed, true) {
+            let reason = format!("an earlier write to {} has failed", self.path.display());
+            return Err(Error::Stopped { reason });
         }
+
+        let sequence = self.sequence + 1;
+        self.file.write_at(&encode(&state, sequence), SLOT_LEN * (sequence % 2))?;
+        self.file.sync()?;
+        self.state = state;
+        self.sequence = sequence;
+        self.has_failed = false;
         Ok(())
     }
 

@@ -36,3 +36,25 @@ fn a_result_from_before_a_restart_is_ignored() {
     cluster.apply_hangs = 0;
     cluster.converge();
 }
+
+/// Regression: the thread that sends heartbeats read the entries back from the WAL's file.
+#[test]
+fn a_task_on_a_thread_that_keeps_time_leaves_the_entries_that_are_only_on_disk() {
+    let mut cluster = Cluster::new(3, 8);
+    let (leader, id) = cluster.elect_with_follower();
+    cluster.commit(leader, &[b"one"]);
+    cluster.converge();
+    cluster.apply_hangs = id;
+    cluster.reopen(id, false);
+    cluster.until("an apply task", |cluster| cluster.nodes[&id].task.is_some());
+
+    let task = cluster.node(id).task.take().unwrap();
+    assert_eq!(task.unapplied_len(), None);
+    let keeps_time = strandline_disk::blocking::forbid();
+    let result = task.run();
+    drop(keeps_time);
+
+    cluster.step(id, Event::Applied(result));
+    cluster.apply_hangs = 0;
+    cluster.converge();
+}

@@ -12,15 +12,16 @@ use strandline_disk::SimulatedDisk;
 use strandline_engine::{Changes, Entry, KeyspaceId};
 use strandline_replication::cluster::{ClusterMap, GroupPlan, MapChange, Mode, Placement};
 use strandline_replication::group::{
-    AdminCommand, Application, ClusterId, Completion, Effects, Failure, GroupConfig, GroupId,
-    GroupMember, Input, LogId, NodeId, NodeInfo, NodeList, Now, PeerMessage, Proposal, ReplyBuffer,
-    Tag, Waiter,
+    AdminCommand, Application, ClusterId, Completion, Delay, Effects, Failure, GroupConfig,
+    GroupId, GroupMember, Input, LogId, NodeId, NodeInfo, NodeList, Now, PeerMessage, Proposal,
+    Reason, ReplyBuffer, Tag, Waiter,
 };
-use strandline_replication::{MemberRole, Options, Participation, Role, Status};
+use strandline_replication::{DiskTask, Event, MemberRole, Options, Participation, Role, Status};
 
 use super::{DIR, command, options};
 
 pub const GROUP: GroupId = GroupId::FIRST;
+pub const MEMORY_FREE_MIN: u64 = 1 << 20;
 const TICK_US: u64 = 10_000;
 
 /// Returns true for the messages that are lost, given the sender and the receiver.
@@ -70,6 +71,12 @@ pub struct Groups {
     leaders: BTreeMap<u64, u64>,
     now: Now,
     opened: u64,
+    /// The time that each disk task of a node takes.
+    pub disk_delay_us: BTreeMap<u64, u64>,
+    /// The tasks that have not run, each with the time at which it will.
+    disk_tasks: BTreeMap<u64, VecDeque<(u64, DiskTask)>>,
+    /// The transfers that were started: by which node, to which, and why.
+    pub transfers: Vec<(u64, u64, Reason)>,
 }
 
 impl Groups {
@@ -119,6 +126,9 @@ impl Groups {
             leaders: BTreeMap::new(),
             now: Now::default(),
             opened: 0,
+            disk_delay_us: BTreeMap::new(),
+            disk_tasks: BTreeMap::new(),
+            transfers: Vec::new(),
         };
 
         for id in 1..=count {
@@ -134,11 +144,13 @@ impl Groups {
 
     pub fn open_in(&mut self, cluster: ClusterId, id: u64) {
         self.opened += 1;
+        self.disk_tasks.remove(&id);
         let disk = self.disks.entry(id).or_insert_with(|| SimulatedDisk::new(self.opened));
         let list: Vec<_> = (1..=9).map(|id| format!("{id}=host:{id}")).collect();
         let mut nodes = NodeList::parse_peers(id, &list.join(",")).unwrap();
         nodes.cluster = cluster;
-        let config = GroupConfig { nodes, tick_us: TICK_US };
+        let config =
+            GroupConfig { memory_free_min: MEMORY_FREE_MIN, ..GroupConfig::new(nodes, TICK_US) };
         let is_witness = self.map.nodes.get(&NodeId(id)).is_some_and(|node| node.is_witness);
         let mut options = Options {
             cluster: cluster.0,
@@ -157,6 +169,7 @@ impl Groups {
     pub fn stop(&mut self, id: u64) {
         self.disks[&id].kill();
         self.running.remove(&id);
+        self.disk_tasks.remove(&id);
     }
 
     /// Restarts a node on an empty disk. Returns the old disk.
@@ -197,6 +210,15 @@ impl Groups {
         let last = LogId { index: status.last, term: status.last_term.0 };
         let (seed, others) = (placement(&seed), others.iter().map(placement).collect());
         self.change(&MapChange::RecoverGroup { group: GROUP, seed, last, others });
+    }
+
+    /// When a node last noted one of `delays`, on its steady clock, or 0.
+    pub fn delayed_us(&self, id: u64, delays: &[Delay]) -> u64 {
+        let now_us = self.now.steady_us;
+        self.running[&id]
+            .shared()
+            .since_delayed(delays, 0, now_us)
+            .map_or(0, |since| now_us - since)
     }
 
     pub fn now(&self) -> Now {
@@ -266,7 +288,17 @@ impl Groups {
                     Err(error) => panic!("node {id}: {error}"),
                 }
             }
+            let due_us = self.now.steady_us + self.disk_delay_us.get(&id).copied().unwrap_or(0);
+            let tasks = self.disk_tasks.entry(id).or_default();
+            tasks.extend(effects.disk_tasks.drain(..).map(|task| (due_us, task)));
+
             next = effects.apply.take().map(|task| Input::Applied(task.run()));
+            if next.is_none()
+                && tasks.front().is_some_and(|(due_us, _)| *due_us <= self.now.steady_us)
+            {
+                let (_, task) = tasks.pop_front().unwrap();
+                next = Some(Input::Replica(Event::DiskDone(task.run())));
+            }
         }
         if replica.is_leader() {
             let term = replica.replica().status().term.0;
@@ -276,6 +308,7 @@ impl Groups {
         if effects.has_missed_broadcast {
             self.missed_broadcasts.insert(id);
         }
+        self.transfers.extend(effects.transfer.map(|(to, reason)| (id, to.0, reason)));
         self.redials.extend(effects.redial.map(|peer| (id, peer)));
         for (to, message) in effects.messages {
             let bytes = message.encode(GROUP);

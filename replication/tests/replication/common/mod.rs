@@ -15,9 +15,11 @@ pub mod full_disks;
 pub mod groups;
 pub mod joining;
 pub mod member_rules;
+pub mod outdated_files;
 pub mod reads;
 mod recorder;
 pub mod script;
+pub mod slow_disks;
 mod steps;
 pub mod takeover;
 pub mod throttling;
@@ -33,8 +35,8 @@ use strandline_disk::simulated::Random;
 use strandline_disk::{Disk, SimulatedDisk};
 use strandline_engine::Index;
 use strandline_replication::{
-    ApplyTask, Body, Envelope, Error, Event, Options, Outcome, Output, RaftReplica, Refusal,
-    ReplicaId, Role, decode, encode,
+    ApplyTask, Body, DiskTask, Envelope, Error, Event, Options, Outcome, Output, RaftReplica,
+    Refusal, ReplicaId, Role, decode, encode,
 };
 
 pub use recorder::{
@@ -84,6 +86,9 @@ pub struct Node {
     pub scrub_len: u64,
     /// Whether it keeps a reserve of disk space.
     pub has_reserve: bool,
+    /// The disk tasks that have not run, and whether they must wait.
+    pub disk_tasks: VecDeque<DiskTask>,
+    pub is_disk_stalled: bool,
     /// The apply task that has not run yet.
     pub task: Option<ApplyTask>,
     /// The result of a task that has run, until it is reported.
@@ -198,6 +203,8 @@ impl Cluster {
             may_be_corrupt: false,
             scrub_len: 0,
             has_reserve: false,
+            disk_tasks: Default::default(),
+            is_disk_stalled: false,
             task: None,
             result: None,
         };
@@ -232,6 +239,7 @@ impl Cluster {
         node.disk.set_stepped(false);
         node.applied = Applied::default();
         node.noted = 0;
+        node.disk_tasks.clear();
         node.task = None;
         node.result = None;
         let applied = node.applied.clone();
@@ -263,6 +271,7 @@ impl Cluster {
             false => node.disk.kill(),
         }
         node.replica = None;
+        node.disk_tasks.clear();
         node.task = None;
         node.result = None;
         node.outcomes.clear();
@@ -295,7 +304,17 @@ impl Cluster {
         if matches!(event, Event::Tick) && node.scrub_len > 0 {
             replica.engine().scrub(node.scrub_len);
         }
-        match replica.step(event, &mut output) {
+        let mut result = replica.step(event, &mut output);
+        node.disk_tasks.extend(output.disk_tasks.drain(..));
+        while !node.is_disk_stalled
+            && !matches!(&result, Err(error) if !matches!(error, Error::Message { .. }))
+        {
+            let Some(task) = node.disk_tasks.pop_front() else { break };
+            result = replica.step(Event::DiskDone(task.run()), &mut output).and(result);
+            node.disk_tasks.extend(output.disk_tasks.drain(..));
+        }
+
+        match result {
             Ok(()) => {}
             Err(error @ Error::Message { .. }) => node.refused_messages.push(error),
             // The engine catches panics in the state machine, including failed assertions.

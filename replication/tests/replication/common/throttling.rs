@@ -1,14 +1,14 @@
 //! A group whose writers are faster than one of its voters.
 //!
-//! The leader must limit the writers to the speed of a slow voter, but stop waiting for one that
-//! hangs. `group/throttle.rs` and `canaries.rs` run these scenarios. A tick is 10 ms, so the writer
-//! wants 8 MB/s, and a link that carries two entries per tick has 4 MB/s.
+//! The leader must limit the writers to the speed of a slightly slower voter, but not wait for one
+//! that limps or hangs. `group/throttle.rs` and `canaries.rs` run these scenarios. A tick is 10 ms,
+//! so the writer wants 8 MB/s, and a link that carries three entries per tick has 6 MB/s.
 
 use std::collections::VecDeque;
 
 use strandline_replication::Body;
 use strandline_replication::cluster::Mode;
-use strandline_replication::group::{Input, NodeId, PeerMessage};
+use strandline_replication::group::{Backlog, Delay, Input, NodeId, PeerMessage};
 
 use super::groups::Groups;
 
@@ -41,6 +41,11 @@ struct Load {
     /// The bytes that the writer may still write.
     credit: u64,
     link: VecDeque<PeerMessage>,
+    /// The entries that the link has carried beyond its rate, because it splits no append.
+    excess: usize,
+    /// The entries that the writer has wanted to add, and those that it has added.
+    wanted: u64,
+    written: u64,
 }
 
 impl Load {
@@ -49,10 +54,12 @@ impl Load {
     fn run(&mut self, groups: &mut Groups, ticks: usize, carried: usize) {
         let wanted = 4 * ENTRY_LEN as u64;
         for _ in 0..ticks {
+            self.wanted += 4;
             self.credit +=
                 rates(groups)[1].map_or(wanted, |rate| wanted.min(rate / TICKS_PER_SECOND));
             while let Some(left) = self.credit.checked_sub(ENTRY_LEN as u64) {
                 self.credit = left;
+                self.written += 1;
                 groups.propose(2, &[&[7; ENTRY_LEN]]);
             }
 
@@ -62,13 +69,19 @@ impl Load {
     }
 
     fn carry(&mut self, groups: &mut Groups, count: usize) {
-        let mut carried = 0;
+        let mut carried = self.excess;
         while carried < count
             && let Some(append) = self.link.pop_front()
         {
             carried += entry_count(&append).expect("the link holds only appends");
             groups.step(3, Input::Received(NodeId(1), append));
         }
+        self.excess = carried.saturating_sub(count);
+    }
+
+    /// Returns the percentage of the wanted entries that were written since the last call.
+    fn take_percent(&mut self) -> u64 {
+        100 * std::mem::take(&mut self.written) / std::mem::take(&mut self.wanted)
     }
 
     /// Delivers all messages except the appends to node 3, and ticks.
@@ -101,7 +114,7 @@ pub fn wait_behind_the_appends_to_a_slow_voter() {
     let mut groups = start(&[], 4 << 20);
     let mut load = Load::default();
     // A proposer does not time out while this timestamp keeps advancing.
-    let busy_us = |groups: &Groups| groups.running[&3].shared().busy_us();
+    let busy_us = |groups: &Groups| groups.delayed_us(3, &[Delay::Busy]);
 
     load.run(&mut groups, 100, 2);
     assert_eq!(busy_us(&groups), 0, "nobody waits on node 3");
@@ -121,27 +134,63 @@ pub fn wait_behind_the_appends_to_a_slow_voter() {
     assert_eq!(busy_us(&groups), before);
 }
 
-/// Checks that writers get the speed of a slow voter, until that voter hangs.
+/// Checks that writers get the speed of a slightly slower voter, until that voter hangs.
 pub fn follow_a_slow_voter() {
     let mut groups = start(&[], 4 << 20);
     let term = groups.status(1).term;
     let mut load = Load::default();
 
-    // Without a limit, the lag would grow to 15 MiB.
-    load.run(&mut groups, 400, 2);
+    // Without a limit, the lag would grow to 11 MiB.
+    load.run(&mut groups, 300, 3);
+    load.take_percent();
+    load.run(&mut groups, 300, 3);
     let lag = lag_of_node_3(&groups);
     assert!((2 * MIB..6 * MIB).contains(&lag), "{lag}");
-    for rate in rates(&groups) {
-        assert!(rate.is_some_and(|rate| (3 * MIB..5 * MIB).contains(&rate)), "{rate:?}");
-    }
+    let percent = load.take_percent();
+    assert!((67..85).contains(&percent), "{percent}");
 
-    // The link now carries no entries, but node 3 still answers heartbeats. The limit stays at 1
-    // MiB/s or more, and is lifted once the voter counts as hung.
-    load.run(&mut groups, 250, 0);
-    assert!(rates(&groups)[1].is_some_and(|rate| rate >= MIB));
-    load.run(&mut groups, 130, 0);
+    // The link now carries no entries, but node 3 still answers heartbeats.
+    load.run(&mut groups, 200, 0);
+    assert!(load.take_percent() >= 60);
     assert_eq!(rates(&groups), [None; 3]);
 
     assert_eq!(groups.status(1).term, term);
     assert!(groups.completions.lock().unwrap().iter().all(|done| done.failure.is_none()));
+}
+
+/// Checks that a voter which runs for 20 ms in every 920 ms costs the writers at most a third of
+/// their rate, lags, and catches up when it has recovered.
+pub fn outrun_a_limping_voter() {
+    let mut groups = start(&[], 4 << 20);
+    let mut load = Load::default();
+
+    for _ in 0..4 {
+        load.run(&mut groups, 90, 0);
+        load.run(&mut groups, 2, 20);
+        let percent = load.take_percent();
+        assert!(percent >= 67, "{percent}");
+    }
+    assert!(lag_of_node_3(&groups) > 16 * MIB);
+
+    groups.queue.extend(load.link.drain(..).map(|append| (1, 3, append)));
+    groups.settle();
+}
+
+/// Returns the percentage of its rate that a writer keeps while node 3 reports that it can compact
+/// or apply only `rate` bytes per second.
+pub fn write_beside_a_backlog(rate: u64) -> u64 {
+    let mut groups = start(&[], 4 << 20);
+    let mut load = Load::default();
+    load.run(&mut groups, 80, 100);
+
+    // The first second is left out, in which the writer may run up a debt.
+    for step in 0..40 {
+        if step == 10 {
+            load.take_percent();
+        }
+        let backlog = Backlog { rate: Some(rate), has_waiting_writers: false };
+        groups.step(1, Input::Received(NodeId(3), PeerMessage::Backlog(backlog)));
+        load.run(&mut groups, 10, 100);
+    }
+    load.take_percent()
 }

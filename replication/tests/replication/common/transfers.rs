@@ -2,7 +2,7 @@
 //! them with `canaries.rs`.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use strandline_disk::simulated::Random;
 use strandline_replication::{Body, Event, Options, SnapshotBody};
@@ -120,4 +120,48 @@ pub fn outrun_a_transfer(seed: u64) {
     assert!(cluster.status(leader).last.0 > throttled_from.0 + 10, "but not stopped");
     cluster.converge();
     assert!(!cluster.replica(leader).is_throttling());
+}
+
+/// After its snapshot, a peer takes in only a few entries every 20 rounds. The writers must
+/// keep two thirds of their rate, and the peer must catch up once it has recovered.
+pub fn outrun_a_limping_peer(seed: u64) {
+    const ROUNDS: u64 = 80;
+    let mut cluster = cluster_with(seed, |options| {
+        options.in_flight_messages_max = 4;
+        options.message_len_max = 1;
+    });
+    let (leader, away) = left_behind(&mut cluster);
+    let mut link = VecDeque::new();
+    let mut rounds = 0;
+    let mut limp = |cluster: &mut Cluster| {
+        for _ in 0..4 {
+            write(cluster, leader);
+        }
+        watched_round(cluster, |cluster| {
+            let (slow, rest): (VecDeque<_>, _) = cluster.queue.drain(..).partition(|envelope| {
+                envelope.to.0 == away && matches!(envelope.message.body, Body::Append { .. })
+            });
+            cluster.queue = rest;
+            link.extend(slow);
+        });
+
+        rounds += 1;
+        assert!(rounds < 2000, "the writers never wait");
+        if rounds % 20 == 0 {
+            for envelope in link.drain(..) {
+                cluster.step(away, Event::Received(envelope));
+            }
+        }
+    };
+
+    while !cluster.replica(leader).is_throttling() {
+        limp(&mut cluster);
+    }
+    let before = cluster.status(leader).last.0;
+    for _ in 0..ROUNDS {
+        limp(&mut cluster);
+    }
+    let written = cluster.status(leader).last.0 - before;
+    assert!(written >= 4 * ROUNDS * 2 / 3, "{written} of {} entries were admitted", 4 * ROUNDS);
+    cluster.converge();
 }

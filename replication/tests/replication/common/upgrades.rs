@@ -99,7 +99,7 @@ impl Site {
     fn step(&mut self, id: u64, input: ControlInput) {
         let Some((controller, _)) = self.running.get_mut(&id) else { return };
         let mut effects = ControlEffects::default();
-        let stepped = controller.step(0, input, &mut effects);
+        let stepped = controller.step_and_save(0, input, &mut effects);
         assert!(matches!(stepped, Ok(()) | Err(Error::Version(_))), "{stepped:?}");
         self.active = self.active.max(controller.map().formats.active);
         self.check();

@@ -6,7 +6,7 @@
 use strandline_engine::{Batch, KeyspaceId, Range, Read};
 use strandline_replication::Body;
 use strandline_replication::cluster::Mode;
-use strandline_replication::group::{Failure, Input, NodeId, PeerMessage};
+use strandline_replication::group::{Delay, Failure, Input, NodeId, PeerMessage};
 
 use crate::common::groups::Groups;
 
@@ -102,13 +102,7 @@ fn a_leader_may_pause_after_a_heavy_entry_but_is_replaced_if_it_hangs_or_ends() 
     let mut batch = Batch::new();
     batch.put(KeyspaceId::DEFAULT, b"key", &vec![7; 5 << 20]).unwrap();
     let leader_after = |groups: &mut Groups, rounds: usize| {
-        for _ in 0..rounds {
-            for member in groups.running.values_mut() {
-                // This updates the election timeout. A real driver calls it on each tick.
-                member.follow_round_trips(&Default::default());
-            }
-            groups.rounds(1);
-        }
+        groups.rounds(rounds);
         groups.leader().unwrap()
     };
 
@@ -145,13 +139,13 @@ fn a_follower_gives_a_large_proposal_a_limited_time_to_travel() {
     });
     groups.propose(2, &[&key[..]; 16]);
 
-    // A proposer does not time out while `busy_us` advances. It must advance just after the
+    // A proposer does not time out while the time of the last delay advances. It must advance just after the
     // proposal, and no longer a second later.
     let waits = [2, 100].map(|rounds| {
         groups.rounds(rounds);
-        let before = groups.running[&2].shared().busy_us();
+        let before = groups.delayed_us(2, &[Delay::Busy]);
         groups.rounds(2);
-        groups.running[&2].shared().busy_us() > before
+        groups.delayed_us(2, &[Delay::Busy]) > before
     });
     assert_eq!(waits, [true, false]);
 }

@@ -22,7 +22,7 @@ fn an_unusable_directory_is_set_aside_and_replaced() {
         groups.disks[&2].flip_bit(&path, 8 * at);
     }
     groups.open(2);
-    let aside = groups.running[&2].replica().set_aside().unwrap().path.clone();
+    let aside = groups.running[&2].replica().repairs().set_aside.clone().unwrap().path;
     assert!(groups.disks[&2].exists(&aside.join("hard-state")).unwrap());
     groups.settle();
     assert!(groups.has(2, b"kept") && groups.status(2).id.generation() > 0);

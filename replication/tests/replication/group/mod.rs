@@ -7,6 +7,7 @@ mod map;
 mod messages;
 mod modes;
 mod recovery_plan;
+mod slow_disks;
 mod takeover;
 mod throttle;
 mod upgrades;

@@ -8,12 +8,29 @@
 use strandline_replication::group::{Backlog, Input, NodeId, PeerMessage};
 
 use crate::common::throttling::{
-    ENTRY_LEN, MIB, follow_a_slow_voter, rates, start, wait_behind_the_appends_to_a_slow_voter,
+    ENTRY_LEN, MIB, follow_a_slow_voter, outrun_a_limping_voter, rates, start,
+    wait_behind_the_appends_to_a_slow_voter, write_beside_a_backlog,
 };
 
 #[test]
 fn writers_follow_a_slow_voter_but_not_one_that_hangs() {
     follow_a_slow_voter();
+}
+
+/// Regression: the group wrote at a fifth of its rate.
+#[test]
+fn a_limping_voter_does_not_set_the_pace() {
+    outrun_a_limping_voter();
+}
+
+#[test]
+#[ignore = "slow"]
+fn slow_compaction_or_applying_on_a_spare_voter_costs_about_a_third_at_most() {
+    // The columns are the voter's rate in MB/s, and the percentage of 8 MB/s that is written.
+    for (rate, expected) in [(1, 100..101), (3, 65..80), (6, 75..85)] {
+        let percent = write_beside_a_backlog(rate * 1_000_000);
+        assert!(expected.contains(&percent), "{rate} MB/s: {percent} %");
+    }
 }
 
 #[test]

@@ -60,3 +60,8 @@ fn a_running_replica_restores_its_hard_state() {
     assert_eq!((after.term, after.vote), (before.term, before.vote));
     assert_eq!(after.directory, before.directory);
 }
+
+#[test]
+fn a_replica_that_has_forgotten_a_vote_does_not_open() {
+    crate::common::outdated_files::forget_a_vote(65);
+}

@@ -225,6 +225,11 @@ fn writers_that_outrun_a_transfer_are_slowed_until_the_peer_has_caught_up() {
     outrun_a_transfer(8);
 }
 
+#[test]
+fn a_limping_peer_that_gets_a_snapshot_costs_the_writers_at_most_a_third() {
+    crate::common::transfers::outrun_a_limping_peer(8);
+}
+
 /// The peer disappears while writers wait for it. When it returns, the log after its snapshot is
 /// gone. If the transfer had been abandoned too, a large state might never arrive.
 #[test]

@@ -86,7 +86,8 @@ pub(super) fn run(args: &RemoveArgs) -> Result<bool> {
             Ok(true)
         }
         Progress::Removed => {
-            outln!("node {id} is removed: stop it; its directory is no longer needed");
+            // Only that node can compare its entries with the cluster's, and it may be down.
+            outln!("node {id} is removed; keep its directory until its own status releases it");
             Ok(true)
         }
         Progress::Cancelled => {

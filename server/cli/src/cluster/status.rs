@@ -51,26 +51,29 @@ struct Problems {
 
 #[derive(Deserialize)]
 struct Problem {
+    severity: String,
     description: String,
     advice: String,
 }
 
-/// Prints the status. Returns whether every group has a leader, or with `--wait`, whether all is
-/// well.
+/// Prints the status. Returns whether every group has a leader and no problem is critical, or with
+/// `--wait`, whether all is well.
 pub(super) fn run(args: &StatusArgs) -> Result<bool> {
     let (reply, snapshot) = if args.wait { wait(args)? } else { ask(&args.target)? };
 
     // The original text also has the fields that only a newer server knows.
     let json = reply.bytes().unwrap_or_default();
+    let Problems { problems } = serde_json::from_slice(json).unwrap_or_default();
     if args.target.json {
         outln!("{}", String::from_utf8_lossy(json));
     } else {
-        let Problems { problems } = serde_json::from_slice(json).unwrap_or_default();
         for line in lines(&snapshot, &problems) {
             outln!("{}", args.target.complete_commands(&line));
         }
     }
-    Ok(if args.wait { is_well(&snapshot) } else { snapshot.has_leader })
+
+    let is_critical = problems.iter().any(|problem| problem.severity == "critical");
+    Ok(if args.wait { is_well(&snapshot) } else { snapshot.has_leader && !is_critical })
 }
 
 fn ask(target: &Target) -> Result<(Reply, Snapshot)> {
@@ -103,7 +106,7 @@ fn lines(snapshot: &Snapshot, problems: &[Problem]) -> Vec<String> {
     let mut lines = vec![snapshot.summary.clone()];
     let mut add = |label: &str, text: &str| lines.push(format!("{label:<11} {text}"));
 
-    for Problem { description, advice } in problems {
+    for Problem { description, advice, .. } in problems {
         add("problem", description);
         if !advice.is_empty() {
             add("  advice", advice);

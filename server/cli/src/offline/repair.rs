@@ -16,6 +16,8 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::{Value, json};
 use strandline_cli_common::error::{self, Error, Result};
+use strandline_disk::remove_durably;
+use strandline_replication::COMMIT_POINT_FILE;
 use strandline_server::config::quoted;
 use strandline_server::replicaof::store::state_file;
 use strandline_wal::{Lsn, Positions, Salvage, Tail};
@@ -162,6 +164,8 @@ fn repair(args: &RepairArgs) -> Result<Report> {
             report.salvage.cut.zip(lose_from).is_some_and(|(cut, from)| cut.first >= from);
         if may_cut && report.salvage.blocked_reason.is_none() {
             strandline::discard_journal(&*store.disk, &store.dir)?;
+            // A replica's commit point would prove the loss that the operator has just accepted.
+            remove_durably(&*store.disk, &store.file(COMMIT_POINT_FILE))?;
         }
 
         store.release_log();

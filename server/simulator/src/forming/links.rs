@@ -121,7 +121,10 @@ pub(super) impl World {
         let Some(member) = self.member(host) else { return Ok(()) };
         let (cluster, own) = member.identity();
         let mut effects = ControlEffects::default();
-        member.controller.step(now.0, input, &mut effects).expect("links stay within a cluster");
+        member
+            .controller
+            .step_and_save(now.0, input, &mut effects)
+            .expect("links stay within a cluster");
 
         member.review_locations();
         member.is_writing &= effects.results.is_empty();

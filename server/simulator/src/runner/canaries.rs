@@ -216,6 +216,9 @@ pub const CANARIES: &[Canary] = &[
         .within(200, "rollback")
         .by(&[Linearizability, Durability]),
     canary("raft/commit-point-not-recorded").within(200, "rollback").by(&[Durability]),
+    canary("raft/log-term-not-compared").within(50, "outdated-files").by(&[Promises]),
+    canary("raft/commit-point-not-compared").within(50, "outdated-files").by(&[Durability]),
+    canary("cluster/outdated-map-accepted").within(50, "outdated-files").by(&[Map]),
 ];
 
 /// The result of searching for one canary.

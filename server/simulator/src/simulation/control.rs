@@ -1,7 +1,8 @@
 //! Drives each node's controller, and connects it to the node's replica.
 //!
 //! The controller shares the fate of the replica's process: it is paused and killed with it. Its
-//! work costs no simulated time, because it has its own thread in a real node.
+//! steps cost no simulated time, because it has its own thread in a real node. Its saves take as long
+//! as the disk needs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,10 +13,10 @@ use strandline_replication::cluster::{
     ClusterMap, ControlConfig, ControlEffects, ControlInput, Controller, DirectoryId, MapChange,
 };
 use strandline_replication::group::{Effects, GroupId, Input, NodeId, NodeInfo};
-use strandline_replication::{Error, Outcome, ReplicaId, Result, Role};
-use strandline_simulation::driver::DriverEvent;
+use strandline_replication::{DiskTask, Error, Outcome, ReplicaId, Result, Role};
 use strandline_simulation::driver::node::DIR;
 use strandline_simulation::driver::options::node_list;
+use strandline_simulation::driver::{DriverEvent, ProcessEvent};
 use strandline_simulation::world::network::{Delivery, Network};
 use strandline_simulation::world::swarm::FaultClass;
 use strandline_simulation::world::time::SECOND;
@@ -127,8 +128,9 @@ pub(crate) impl Simulation {
         let Some(local) = self.local(id) else { return Ok(()) };
         let mut effects = ControlEffects::default();
         let stepped = local.controller.step(steady_us, input, &mut effects);
-        if self.nodes[&id].disk.is_down() {
-            return self.dies(id, "in its controller");
+        for task in effects.disk_tasks {
+            let delay = self.random.below(100);
+            self.schedule_in(id, delay, ProcessEvent::Scenario(Event::ControllerSaves(id, task)));
         }
 
         let controller = self.nodes[&id].controller().expect("the node runs");
@@ -170,6 +172,20 @@ pub(crate) impl Simulation {
             );
             self.step(id, Input::Suspected(liveness.suspected.clone()))?;
         }
+        Ok(())
+    }
+
+    /// Runs a controller's disk task, and reports back after the time that it takes.
+    fn save_map(&mut self, id: ReplicaId, task: DiskTask) -> CheckResult {
+        self.stats.disk_tasks += 1;
+        let before = self.nodes[&id].disk_use();
+        let done = Event::ControlArrives(id, ControlInput::DiskDone(task.run()));
+        if self.nodes[&id].disk.is_down() {
+            return self.dies(id, "in its controller");
+        }
+
+        let duration = self.disk_time(id, before);
+        self.schedule_in(id, duration, ProcessEvent::Scenario(done));
         Ok(())
     }
 

@@ -27,7 +27,9 @@ use std::sync::Arc;
 
 use strandline_disk::Disk;
 use strandline_engine::Index;
+use strandline_replication::DiskTask;
 use strandline_replication::cluster::ControlInput;
+use strandline_replication::cluster::RoundTrips;
 use strandline_replication::group::{Completion, Effects};
 use strandline_replication::{Options, ReplicaId};
 use strandline_simulation::driver::{Launch, Scenario, World};
@@ -43,6 +45,7 @@ use self::control::Controllers;
 use self::faults::figure8::{Figure8, Figure8Script};
 use self::faults::joint_partition::JointPartition;
 use self::faults::nemesis::Nemesis;
+use self::faults::outdated_files::{OlderCopies, OutdatedFileFaults};
 use self::faults::stale_admission::{StaleAdmission, StaleAdmissionScript};
 use self::faults::stale_leader::{StaleLeader, StaleLeaderScript};
 use self::replicas::{Local, ReplicaChecks};
@@ -58,8 +61,10 @@ type Simulation = World<OneGroup>;
 
 /// An event scheduled in virtual time.
 pub(crate) enum Event {
-    /// A message or a datagram for the controller arrives at a node.
+    /// A message, a datagram or the result of a save arrives at a controller.
     ControlArrives(ReplicaId, ControlInput),
+    /// The disk thread of a controller saves its file.
+    ControllerSaves(ReplicaId, DiskTask),
     /// A client starts a call or retries one.
     ClientActs { client: usize },
     /// A client's request arrives at a node.
@@ -107,6 +112,7 @@ pub(crate) struct OneGroup {
     joint_partition: Option<JointPartition>,
     /// The stage of the stale leader scenario.
     stale_leader: StaleLeader,
+    older_copies: OlderCopies,
     /// Until these times, messages to the controllers of these nodes are lost.
     misses_maps_until: BTreeMap<ReplicaId, Time>,
     /// The time of each node's next search for expired keys.
@@ -153,6 +159,7 @@ impl Scenario for OneGroup {
     fn handle(world: &mut Simulation, event: Event) -> CheckResult {
         match event {
             Event::ControlArrives(node, input) => world.control(node, input)?,
+            Event::ControllerSaves(node, task) => world.save_map(node, task)?,
             Event::ClientActs { client } => world.on_client_ready(client),
             Event::RequestArrives { node, client, token, request } => {
                 world.on_request(node, client, token, request)?;
@@ -174,22 +181,25 @@ impl Scenario for OneGroup {
         world: &mut Simulation,
         id: ReplicaId,
         disk: &Arc<dyn Disk>,
-        _: &mut Options,
+        options: &mut Options,
     ) -> Launch<Server<Self>> {
+        options.is_only_replica = world.is_cluster_of_one();
         world.launch(id, disk)
     }
 
     fn started(world: &mut Simulation, id: ReplicaId) -> CheckResult {
+        world.check_memory(id)?;
         world.read_apply_events(id)?;
         world.compare(id)?;
         world.start_control(id)
     }
 
+    fn round_trips(world: &Simulation, id: ReplicaId) -> RoundTrips {
+        world.process(id).map(|it| it.program.local.controller.round_trips()).unwrap_or_default()
+    }
+
     fn ticked(world: &mut Simulation, id: ReplicaId) -> CheckResult {
         world.control(id, ControlInput::Tick)?;
-        if let Some(process) = world.process_mut(id) {
-            process.group.follow_round_trips(&process.program.local.controller.round_trips());
-        }
         world.run_active_expiry(id)
     }
 

@@ -144,7 +144,7 @@ pub(super) async fn init(cluster: &ClusterState, context: &Context<'_>) -> Resul
 
     let (node, map) = member(&cluster.core)?;
     if !map.nodes.contains_key(&node.id()) {
-        return Err(error("this node was removed from its cluster; move its directory away"));
+        return Err(error("this node was removed from its cluster; see its status"));
     }
 
     settle(&cluster.core, DEFAULT_DATABASE).await;
@@ -339,7 +339,7 @@ async fn forget(cluster: &ClusterState, args: Args<'_>) -> Result {
 async fn reset(cluster: &ClusterState, is_hard: bool) -> Result {
     let found = cluster.forming().and_then(|forming| Some((forming, forming.get()?)));
     let (forming, saved) = found.ok_or_else(|| {
-        error("the setting join names this node's cluster; change it, and move the directory away")
+        error("the setting join names this node's cluster; change it, and move the directory away, but keep it")
     })?;
     let has_left = || {
         let Ok((node, map)) = member(&cluster.core) else { return false };
@@ -371,6 +371,15 @@ async fn reset(cluster: &ClusterState, is_hard: bool) -> Result {
                 let reason = "CLUSTER RESET can't be called with master nodes containing keys";
                 return Err(error(reason));
             }
+        }
+    } else if is_member {
+        // A node that was removed while it was down may have the only copy of some writes.
+        let is_redundant = || cluster.core.node().is_some_and(Node::is_redundant);
+        if !wait_until(&cluster.core, SETTLE_MAX, is_redundant).await {
+            return Err(error(
+                "this node's data has not been compared with its former cluster; start the other \
+                 nodes, or move the directory away and keep it",
+            ));
         }
     }
 

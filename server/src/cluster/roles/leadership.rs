@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use crate::clients::{Context, Next};
 use crate::core::routing::Miss;
 
-/// The timeout of a cluster command. A hung disk can block the Raft thread.
+/// The timeout of a cluster command.
 const COMMAND_MAX: Duration = Duration::from_secs(30);
 
 /// The reply after that timeout.
@@ -49,7 +49,7 @@ async fn run_admin_command(group: &GroupHandle, command: AdminCommand) -> Result
         if status.leader.is_some_and(|id| target.map_or(!status.is_leader, |to| to == id)) {
             return Ok(());
         }
-        if started.elapsed() >= TRANSFER_MAX {
+        if group.is_overdue(started.elapsed(), TRANSFER_MAX) {
             return Err(NOT_TRANSFERRED.into());
         }
         if status.is_leader && requested.elapsed() >= TRANSFER_RETRY_INTERVAL {

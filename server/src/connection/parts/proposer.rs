@@ -107,11 +107,7 @@ impl Proposer {
 
             // A long stall caused by another connection counts as only one wait.
             let age = timeout + deadline.elapsed();
-            let since_delayed = if self.core.is_write_timeout_fixed() {
-                group.since_congested(age)
-            } else {
-                group.since_delayed(age)
-            };
+            let since_delayed = group.since_delayed(self.core.excused_delays(), age);
             let is_excused = since_delayed.is_some_and(|elapsed| elapsed < timeout);
             if waited >= WAIT_PARTS_MIN && Instant::now() >= deadline && !is_excused {
                 break;

@@ -369,13 +369,14 @@ impl Event {
                 "See its log and restart it, or start another and remove this one."
             }
             Event::NodeFenced { .. } => {
-                "Stop it, move its directory away and start it again, unless it only needs a newer \
-                 release. Keep that directory, which may have writes that the cluster lacks."
+                "Keep its directory, which may have writes that the cluster lacks. Unless it only \
+                 needs a newer release, start all other nodes and ask each for its status. Follow \
+                 their advice first, and then \"A node is fenced\" in the recovery guide."
             }
             Event::HistoriesDiverged { .. } => {
                 "Stop the clients, and ignore the advice for other problems. Keep one of the two nodes \
-                 that are named here. Stop the group's other nodes, and move their directories away. \
-                 If the kept node is fenced, delete `FENCED` and restart it. Then run \
+                 that are named here. Stop the group's other nodes, and move their directories away, \
+                 but keep them. If the kept node is fenced, delete `FENCED` and restart it. Then run \
                  `strandline cluster recover`, but with the address of the kept node."
             }
             Event::PortUnreachable { .. } => {

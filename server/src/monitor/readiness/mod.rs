@@ -16,8 +16,8 @@
 //! no node out of service.
 //!
 //! ```text
-//!          impaired, or the disk hangs, for 3 s               for 4 s more
-//! ready ---------------------------------------> not ready ---------------> lets go of clients
+//!        impaired for 3 s, or the disk hangs for 5 s            for 4 s more
+//! ready ------------------------------------------> not ready ---------------> lets go of clients
 //! ```
 
 mod disk;
@@ -49,7 +49,7 @@ const IMPAIRED_INTERVAL: Duration = Duration::from_millis(100);
 const CHECK_TIME_MAX: Duration = Duration::from_millis(1500);
 
 /// A disk hangs if it has completed no write for this long.
-const HUNG_AFTER: Duration = Duration::from_secs(3);
+const HUNG_AFTER: Duration = Duration::from_micros(strandline_replication::HUNG_AFTER_US);
 /// An impaired node stays ready for this long, and for at least [`HOLD_ELECTIONS`] election
 /// timeouts. That is enough for an election with one split vote.
 const HOLD_MIN: Duration = Duration::from_secs(3);

@@ -19,7 +19,7 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Replica {
     store: Arc<Store>,
-    /// The count of syncs while entries wait for the disk, and how long it has stood still.
+    /// The progress of the disk while entries wait for it, and how long it has stood still.
     stuck: Option<(u64, Duration)>,
     lag: Lag,
     fault: Option<Fault>,
@@ -75,11 +75,11 @@ impl Replica {
         let durable = db.durable();
         let is_waiting = db.log().last().0 > durable.0 && self.store.group().failure().is_none();
 
-        // One entry can need several syncs, so a slow disk completes some without a new index.
-        let syncs = db.log().syncs();
-        let before = self.stuck.filter(|(count, _)| *count == syncs);
+        // An entry can wait for several operations, so a slow disk works without a new index.
+        let progress = db.log().disk_progress();
+        let before = self.stuck.filter(|(count, _)| *count == progress);
         let time = before.map_or(Duration::ZERO, |(_, time)| time + passed);
-        self.stuck = is_waiting.then_some((syncs, time));
+        self.stuck = is_waiting.then_some((progress, time));
     }
 
     pub(super) fn review(

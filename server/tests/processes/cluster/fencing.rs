@@ -18,7 +18,9 @@ fn start() -> Cluster {
 /// Checks that a node refuses clients, says why, and does not start again.
 fn assert_fenced(cluster: &mut Cluster, index: usize) {
     let status = cluster.await_summary(index, "This node is fenced: ");
-    assert_has(status["problems"].to_string(), "node-fenced");
+    let problems = status["problems"].to_string();
+    assert_has(problems.clone(), "node-fenced");
+    assert!(problems.contains("Keep its directory") && !problems.contains("away"), "{problems}");
     for command in ["get a", "set a 0"] {
         assert_has(cluster.client(index).ask(command), "-CLUSTERDOWN");
     }

@@ -183,6 +183,10 @@ impl Simulation for World {
         threads::process().disk()
     }
 
+    fn wait_for_disk(&self, work: &mut dyn FnMut()) {
+        threads::process().wait_for_disk(work);
+    }
+
     fn remove_dir_all(&self, dir: &Path) -> strandline_disk::Result<()> {
         threads::process().remove_dir_all(dir)
     }

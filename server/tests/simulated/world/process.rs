@@ -1,7 +1,10 @@
 //! A simulated process, and the work of its disk.
 //!
-//! The log and the engine start no threads here. Two simulated threads complete the log's writes
-//! and do the background work instead. All other calls of the disk take no time.
+//! The log and the engine start no threads here. One simulated thread completes the writes of
+//! the logs instead, and one for each store does its background work.
+//!
+//! A call of the disk cannot suspend its thread, which may hold a lock. The thread waits after its
+//! task instead, for each sync and for some of the other operations, as it would for a journal.
 
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -18,9 +21,8 @@ use tokio::sync::Notify;
 
 use super::{below, record, threads};
 
-/// Up to this time for a sync, later writes can overtake a write any number of times. On a slower
-/// disk, such a write would wait so long that the disk counted as hung.
-const OVERTAKING_SYNC_MAX: Duration = Duration::from_secs(1);
+/// One in this many operations other than syncs takes as long as a sync.
+const BLOCKS_ONE_IN: u64 = 10;
 
 const BACKGROUND_INTERVAL: Duration = Duration::from_millis(50);
 /// The most slices of one store in each interval.
@@ -64,7 +66,6 @@ impl Process {
         });
 
         process.spawn("disk", || threads::process().complete_writes());
-        process.spawn("background", || threads::process().work_in_background());
         process
     }
 
@@ -108,6 +109,30 @@ impl Process {
         self.disk.clone()
     }
 
+    /// Calls `work`, and then waits for as long as its operations would have taken.
+    pub(super) fn wait_for_disk<T>(&self, work: impl FnOnce() -> T) -> T {
+        let syncs = || self.disk.counters().syncs + self.disk.counters().directory_syncs;
+        let before = (self.disk.operations(), syncs());
+        let result = work();
+
+        let syncs = syncs() - before.1;
+        let others = (self.disk.operations() - before.0).saturating_sub(syncs);
+        let blocked = (0..others).filter(|_| below(BLOCKS_ONE_IN) == 0).count() as u64;
+        for _ in 0..syncs + blocked {
+            while self.sync_time.get().is_none() {
+                sleep(BACKGROUND_INTERVAL);
+            }
+            self.pass_one_operation();
+        }
+        result
+    }
+
+    fn pass_one_operation(&self) {
+        let sync_time = self.sync_time.get().unwrap_or_default();
+        sleep(sync_time);
+        self.disk.note_operation(sync_time);
+    }
+
     pub(super) fn remove_dir_all(&self, dir: &Path) -> strandline_disk::Result<()> {
         for file in self.disk.files().iter().filter(|file| file.path.starts_with(dir)) {
             self.disk.remove(&file.path)?;
@@ -118,7 +143,8 @@ impl Process {
     }
 
     pub(super) fn add_store(&self, db: Engine) {
-        self.stores.borrow_mut().push(db);
+        self.stores.borrow_mut().push(db.clone());
+        threads::process().spawn("background", move || threads::process().work_in_background(&db));
     }
 
     fn open_stores(&self) -> Vec<Engine> {
@@ -136,15 +162,11 @@ impl Process {
         loop {
             block_on(self.has_writes.notified());
             let ids = self.disk.in_flight_ids();
-            let sync_time = self.sync_time.get().unwrap_or_default();
-            sleep(sync_time);
+            self.pass_one_operation();
 
-            for id in ids {
-                if sync_time <= OVERTAKING_SYNC_MAX {
-                    self.disk.complete_one();
-                } else {
-                    self.disk.complete_id(id);
-                }
+            // The disk chooses the order, so later writes can overtake one any number of times.
+            for _ in ids {
+                self.disk.complete_one();
             }
             for db in self.open_stores() {
                 // The log also reports its errors to the replica.
@@ -154,22 +176,23 @@ impl Process {
         }
     }
 
-    fn work_in_background(&self) {
+    fn work_in_background(&self, db: &Engine) {
         for interval in 1_u64.. {
             sleep(BACKGROUND_INTERVAL);
+            if db.check_running().is_err() {
+                return;
+            }
             if self.sync_time.get().is_none() {
                 continue;
             }
 
             // Writers get the same errors.
-            for db in self.open_stores() {
-                if interval.is_multiple_of(RECLAIM_INTERVALS) {
-                    let _ = db.reclaim_space();
-                }
-                for _ in 0..SLICES_MAX {
-                    if !matches!(db.work(), Ok(Worked::Done)) {
-                        break;
-                    }
+            if interval.is_multiple_of(RECLAIM_INTERVALS) {
+                let _ = db.reclaim_space();
+            }
+            for _ in 0..SLICES_MAX {
+                if !matches!(self.wait_for_disk(|| db.work()), Ok(Worked::Done)) {
+                    break;
                 }
             }
         }

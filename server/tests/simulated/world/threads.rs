@@ -143,6 +143,9 @@ pub(super) fn beside(name: &str, helper: Box<dyn FnOnce() + '_>, main: Box<dyn F
 
 #[allow(unsafe_code)]
 pub(super) fn suspend() {
+    // All simulated threads share one real thread, but each has its own rule.
+    let _others_may_block = strandline_disk::blocking::allow();
+
     let yielder = current().yielder.get();
     // SAFETY: It belongs to the coroutine that is running, and lives as long as that does.
     unsafe { &*yielder }.suspend(());

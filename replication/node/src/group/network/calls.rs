@@ -9,6 +9,7 @@
 //! | `Look` | It only introduces itself. |
 //! | `Link` | It checks the caller's identity. A member makes this call before it opens a link. |
 //! | `Join`, `Meet` | It admits the caller, which has no cluster yet. |
+//! | `Compare` | It tells whether its replica of a group has an entry of the caller's removed one. |
 //!
 //! A call or its answer can prove that this node's directory must not be used: it is a clone, was
 //! rolled back or replaced, or belongs to a second cluster at the same addresses. The node then
@@ -28,11 +29,14 @@ use strandline_replication::cluster::joining::{
     Purpose, Rivalry, Sighting, Standing, Verdict,
 };
 use strandline_replication::cluster::{ChangeError, ClusterMap, ControlInput, Health};
-use strandline_replication::group::{NodeId, NodeInfo};
-use tokio::sync::OnceCell;
+use strandline_replication::group::{GroupId, NodeId, NodeInfo};
+use strandline_replication::{CommitPoint, Comparison};
+use tokio::sync::{OnceCell, oneshot};
 use tokio::time::timeout;
 
-use super::control::{Control, REJOIN};
+use super::Mailboxes;
+use super::control::{Control, KEEP_DIRECTORY};
+use super::mailbox::Query;
 use super::positions::Positions;
 use crate::introduction::{Caller, LOOK_TIMEOUT};
 use crate::platform::clock::steady_us;
@@ -43,12 +47,16 @@ use crate::transport::{Greeter, Greeting};
 /// The wait for an answer from a node's former address, where usually nothing runs any more.
 const FORMER_ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The conflict of a removed replica is reported for this long after its node has last called.
+const DEPARTED_VALID_US: u64 = 30_000_000;
+
 /// The state with which a member makes and answers calls.
 #[derive(Debug)]
 pub(crate) struct Calls {
     own: NodeId,
     pub(crate) caller: Arc<Caller>,
     control: Arc<Control>,
+    mailboxes: Arc<Mailboxes>,
     pub(crate) positions: Positions,
     /// For each peer, the one process that this node accepts under that peer's id.
     processes: Mutex<Processes>,
@@ -56,6 +64,9 @@ pub(crate) struct Calls {
     duplicates: Mutex<Duplicates>,
     /// The conflict that each peer has reported in its last answer. It outlasts the peer's process.
     diverged: Mutex<BTreeMap<NodeId, String>>,
+    /// The conflict of each node whose removed replica differs from its group, and when that node
+    /// last asked. It may not be in the map, so this node does not call it.
+    departed: Mutex<BTreeMap<NodeId, (String, u64)>>,
     /// The peer address that the map had for this node at its start, if it has another now.
     former_address: Option<String>,
     has_called_former_address: OnceCell<()>,
@@ -66,6 +77,7 @@ impl Calls {
         own: NodeId,
         caller: Arc<Caller>,
         control: Arc<Control>,
+        mailboxes: Arc<Mailboxes>,
         positions: Positions,
     ) -> Self {
         let recorded =
@@ -76,10 +88,12 @@ impl Calls {
             has_called_former_address: OnceCell::new(),
             caller,
             control,
+            mailboxes,
             positions,
             processes: Mutex::default(),
             duplicates: Mutex::default(),
             diverged: Mutex::default(),
+            departed: Mutex::default(),
         }
     }
 
@@ -99,13 +113,18 @@ impl Calls {
         diverged.retain(|peer, _| map.as_ref().is_some_and(|map| map.nodes.contains_key(peer)));
 
         let own = self.control.conflict().map(|conflict| (self.own, conflict.to_owned()));
-        diverged.clone().into_iter().chain(own).collect()
+        let mut departed = lock(&self.departed);
+        departed.retain(|_, (_, asked_us)| steady_us() < *asked_us + DEPARTED_VALID_US);
+
+        let departed = departed.iter().map(|(node, (conflict, _))| (*node, conflict.clone()));
+        departed.chain(diverged.clone()).chain(own).collect()
     }
 
     /// Remembers whether `peer` has stopped because its committed log conflicts with its group's.
     fn note_conflict(&self, peer: NodeId, verdict: &Verdict) {
         let mut diverged = lock(&self.diverged);
         let Verdict::Diverged(conflict) = verdict else {
+            lock(&self.departed).remove(&peer);
             diverged.remove(&peer);
             return;
         };
@@ -120,7 +139,7 @@ impl Calls {
         let Some(finding) = self.positions.find_rollback() else { return false };
         self.control.fence(format!(
             "its directory was rolled back, for example to a snapshot of the machine: {finding}; \
-             {REJOIN}"
+             {KEEP_DIRECTORY}"
         ));
         true
     }
@@ -231,7 +250,7 @@ impl Calls {
                 "it belongs to a second cluster under the same addresses: {} is a member of the \
                  larger or older cluster {}, which has a leader; writes to this node are not in that \
                  cluster; if this address has only been reused, first remove it from that cluster; \
-                 {REJOIN}",
+                 {KEEP_DIRECTORY}",
                 other.label(),
                 rival.cluster
             ));
@@ -269,8 +288,28 @@ impl Calls {
             (Standing::Waiting(applicant), Purpose::Join | Purpose::Meet) => {
                 self.admit(map, call, applicant).await.unwrap_or_else(|refusal| refusal)
             }
+            (_, Purpose::Compare { cluster, node, group, point }) if *cluster == map.cluster => {
+                Verdict::Compared(self.compare(*node, GroupId(*group), *point).await)
+            }
             _ => Verdict::Noted,
         }
+    }
+
+    /// Compares this node's replica of `group` with the commit point of one that has left it.
+    async fn compare(&self, peer: NodeId, group: GroupId, point: CommitPoint) -> Comparison {
+        let (responder, answer) = oneshot::channel();
+        // A query that is refused or cannot be delivered drops the responder.
+        let query = Query::Compare(point, responder);
+        let _ = self.mailboxes.mailbox(group).map(|mailbox| mailbox.query(query));
+
+        let comparison = answer.await.unwrap_or(Comparison::Unknown);
+        if let Comparison::Differs(term) = comparison {
+            let conflict = point.conflict(group, peer, (self.own, term)).to_string();
+            if lock(&self.departed).insert(peer, (conflict.clone(), steady_us())).is_none() {
+                tracing::error!("node {peer} is fenced: {conflict}");
+            }
+        }
+        comparison
     }
 
     /// Answers a member of a second cluster that uses the same addresses. The call counts only if
@@ -413,7 +452,7 @@ impl Calls {
                 self.own
             )),
             Verdict::Replaced => self.control.fence(format!(
-                "another directory at another address has replaced it as node {}; {REJOIN}",
+                "another directory at another address has replaced it as node {}; {KEEP_DIRECTORY}",
                 self.own
             )),
             Verdict::Superseded => self.control.fence_superseded(),
@@ -530,7 +569,7 @@ mod tests {
         options.join = join.split_terminator(',').map(str::to_owned).collect();
         let caller = Caller::new(&options, Security::default());
         let positions = Positions::open(dir, caller.run_id(), position);
-        Calls::new(OWN, Arc::new(caller), control, positions)
+        Calls::new(OWN, Arc::new(caller), control, Arc::default(), positions)
     }
 
     #[test]

@@ -10,9 +10,8 @@
 //! is called *liveness*. Other threads queue requests through `Control`, and read the latest map
 //! and liveness from it without waiting for this thread.
 //!
-//! Saving the map can block this thread on the disk. The node sends no heartbeats meanwhile, and
-//! requests that can be repeated are dropped once the queue is full. The thread ends when the node
-//! is stopped or *fenced*, which means that it has found a reason why it must not serve.
+//! A worker saves the map, so the heartbeats go on while the disk stalls. The thread ends when the
+//! node is stopped or *fenced*, which means that it has found a reason why it must not serve.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +20,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use strandline_disk::replace_file;
+use strandline_disk::{blocking, replace_file};
 use strandline_replication::Conflict;
 use strandline_replication::cluster::joining::{Locations, Sighting};
 use strandline_replication::cluster::{
@@ -33,6 +32,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::{Mailboxes, Network};
 use crate::Result;
+use crate::group::disk_worker::DiskWorker;
 use crate::platform::channel::{self, Receiver, Sender};
 use crate::platform::clock::{Instant, steady_us};
 use crate::platform::disk;
@@ -47,11 +47,12 @@ pub(crate) const CONTROL_TICK: Duration = Duration::from_millis(20);
 /// exists.
 pub(crate) const FENCED_FILE: &str = "FENCED";
 
-/// The advice to an operator about a directory that must not be used again.
-pub(super) const REJOIN: &str =
-    "move the directory away and start the node again, so that it rejoins";
+/// The advice to an operator about a directory that must not be used again. A fenced node has not
+/// compared its entries with those of its groups, and another node may hold a second history.
+pub(super) const KEEP_DIRECTORY: &str = "keep this directory, which may have writes that the cluster \
+    lacks, and read the guide on fenced nodes before you replace it";
 
-/// The most bytes that wait for the thread, which can hang with its disk. Further messages and
+/// The most bytes that wait for the thread. Further messages and
 /// changes are dropped, and their senders repeat them.
 const INBOX_BYTES_MAX: usize = 64 << 20;
 
@@ -103,8 +104,6 @@ impl Request {
 pub(crate) struct Control {
     requests: Sender<Request>,
     inbox_bytes: AtomicUsize,
-    /// The time of the last tick on the steady clock, in microseconds.
-    ticked_us: AtomicU64,
     /// Until when this node may trust the users in its map. See [`Controller::lease_end_us`].
     lease_end_us: AtomicU64,
     is_authenticated: bool,
@@ -128,7 +127,6 @@ impl Control {
         let control = Arc::new(Control {
             requests,
             inbox_bytes: AtomicUsize::new(0),
-            ticked_us: AtomicU64::new(steady_us()),
             lease_end_us: AtomicU64::new(0),
             is_authenticated,
             directory: controller.directory(),
@@ -151,7 +149,10 @@ impl Control {
     ) -> io::Result<()> {
         let Network { control, peers, mailboxes, .. } = network;
         mailboxes.publish_map(controller.map());
+        let owner = control.clone();
+        let disk = DiskWorker::new(move |done| owner.step(ControlInput::DiskDone(done)));
         let mut driver = ControlDriver {
+            disk: disk.map_err(io::Error::other)?,
             dir: dir.to_owned(),
             locations: Locations::default(),
             controller,
@@ -189,7 +190,7 @@ impl Control {
     fn stop_serving(&self, cause: String, is_permanent: bool) {
         if self.fenced.set(cause.clone()).is_ok() {
             tracing::error!("this node is fenced: {cause}");
-            // The control thread may hang with its disk, so this thread withdraws the map itself.
+            // The control thread has a queue, so this thread withdraws the map itself.
             self.map.send_replace(None);
             let _ = self.send(Request::Fence { is_permanent });
         }
@@ -210,15 +211,8 @@ impl Control {
     pub(super) fn fence_superseded(&self) {
         self.fence(format!(
             "`cluster recover` has also been run on another node, and that recovery prevails; writes \
-             to this node since its own recovery are not in the cluster; {REJOIN}"
+             to this node since its own recovery are not in the cluster; {KEEP_DIRECTORY}"
         ));
-    }
-
-    /// Whether the thread has missed many ticks, for example because it is saving the map to a hung
-    /// disk. The node sends no heartbeats meanwhile.
-    pub(crate) fn is_stuck(&self) -> bool {
-        let since_us = steady_us().saturating_sub(self.ticked_us.load(Ordering::Relaxed));
-        Duration::from_micros(since_us) > 10 * CONTROL_TICK
     }
 
     pub(crate) fn fenced(&self) -> Option<&str> {
@@ -320,6 +314,7 @@ struct ControlDriver {
     /// The addresses at which peers have been seen. They can be newer than those in the map.
     locations: Locations,
     controller: Controller,
+    disk: DiskWorker,
     control: Arc<Control>,
     nodes: Arc<NodeList>,
     peers: Peers,
@@ -331,6 +326,19 @@ struct ControlDriver {
 
 impl ControlDriver {
     fn run(mut self, requests: &Receiver<Request>) {
+        if let Request::Fence { is_permanent } = self.serve(requests) {
+            self.isolate(is_permanent);
+        }
+
+        // The directory stays locked until the last save has ended.
+        if let Err(error) = self.disk.stop() {
+            tracing::error!(%error, "cannot save the cluster map");
+        }
+    }
+
+    /// Steps the controller, and returns the request that ends the thread.
+    fn serve(&mut self, requests: &Receiver<Request>) -> Request {
+        let _keeps_time = blocking::forbid();
         let mut next_tick = Instant::now() + CONTROL_TICK;
         loop {
             if let Ok(request) = requests.recv_deadline(next_tick) {
@@ -359,8 +367,7 @@ impl ControlDriver {
                         self.locations.record(sighting);
                         self.update_peers();
                     }
-                    Request::Fence { is_permanent } => return self.isolate(is_permanent),
-                    Request::Stop => return,
+                    Request::Fence { .. } | Request::Stop => return request,
                 }
             }
 
@@ -371,7 +378,6 @@ impl ControlDriver {
                 next_tick = now + CONTROL_TICK;
                 self.step(ControlInput::Tick);
                 *lock(&self.control.round_trips) = Arc::new(self.controller.round_trips());
-                self.control.ticked_us.store(steady_us(), Ordering::Relaxed);
             }
         }
     }
@@ -397,7 +403,7 @@ impl ControlDriver {
     }
 
     /// Closes all links of a fenced node. A permanent cause also keeps it from starting again.
-    fn isolate(self, is_permanent: bool) {
+    fn isolate(&self, is_permanent: bool) {
         assert!(self.control.map().is_none(), "a fenced node has withdrawn its map");
 
         // Close the links before writing the file, because the disk may hang.
@@ -433,6 +439,10 @@ impl ControlDriver {
             self.logged_at = Some(Instant::now());
             tracing::warn!(%error, "cannot update the cluster map");
         }
+        for task in effects.disk_tasks {
+            self.disk.submit(task);
+        }
+
         // Drop the other effects. A node that must stop serving neither sends them nor renews its
         // lease.
         if effects.is_superseded {
@@ -479,7 +489,9 @@ impl ControlDriver {
             "new cluster map"
         );
         if !map.nodes.contains_key(&self.nodes.own) {
-            tracing::warn!("this node has been removed from the cluster; stop it");
+            tracing::warn!(
+                "this node has been removed from the cluster; keep its directory for now"
+            );
         }
         self.flush_to_removed_nodes(&map);
         // The transport gets the map before the replicas, which may send to a new node at once.

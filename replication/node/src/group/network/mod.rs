@@ -90,9 +90,10 @@ impl Network {
         // Record what this start has found before any link exists. A newer map from a peer would
         // hide that the directory was rolled back.
         let positions = Positions::open(dir, caller.run_id(), map);
-        let calls = Arc::new(Calls::new(own, caller, control.clone(), positions));
-
         let mailboxes = Arc::new(Mailboxes::default());
+        let calls = Calls::new(own, caller, control.clone(), mailboxes.clone(), positions);
+        let calls = Arc::new(calls);
+
         let (exchange, requests) = Exchange::new();
         let dispatcher = Dispatcher {
             mailboxes: mailboxes.clone(),
@@ -154,6 +155,12 @@ pub(crate) struct Mailboxes {
     /// The newest map and the suspected nodes, for replicas that open later.
     map: Mutex<Option<Arc<ClusterMap>>>,
     suspected: Mutex<BTreeSet<NodeId>>,
+}
+
+impl std::fmt::Debug for Mailboxes {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Mailboxes").finish_non_exhaustive()
+    }
 }
 
 impl Mailboxes {

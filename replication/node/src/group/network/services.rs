@@ -42,8 +42,6 @@ pub mod service {
     pub const LINKS: u8 = 18;
     /// Has a replica of an embedded store write the tables of an ingestion ahead of its commit.
     pub const PREPARATION: u8 = 19;
-    /// Tells whether the receiving node's replica of a group has a certain committed entry.
-    pub const HISTORY: u8 = 21;
 }
 
 /// The size limit of a request, notification or response in bytes.

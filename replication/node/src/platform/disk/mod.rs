@@ -31,6 +31,16 @@ pub fn open_plain(dir: &Path) -> Result<Arc<dyn Disk>> {
     open(dir, Some(SyncMethod::PortableFsync))
 }
 
+/// Runs work that may wait for the disk. A simulated disk is instant, so its time passes afterwards.
+pub(crate) fn blocking<T>(work: impl FnOnce() -> T) -> T {
+    let Some(simulation) = installed() else { return work() };
+
+    let mut work = Some(work);
+    let mut result = None;
+    simulation.wait_for_disk(&mut || result = work.take().map(|work| work()));
+    result.expect("the simulation runs the work once")
+}
+
 /// Returns the contents of a small file. A simulated machine has no `/proc` and no `/sys`.
 pub fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
     let Some(simulation) = installed() else { return std::fs::read(path) };

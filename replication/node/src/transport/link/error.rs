@@ -60,7 +60,7 @@ pub enum Error {
     /// The peer belongs to another cluster.
     #[error(
         "the peer belongs to cluster {found} and this node to cluster {expected}; stop the \
-         one that is obsolete, and move its directory away"
+         one that is obsolete, and move its directory away, but keep it"
     )]
     Cluster {
         /// Its cluster id.

@@ -189,9 +189,13 @@ impl Outgoing {
 
     /// Whether any frame before `end` is still queued or being sent.
     pub(crate) fn is_sending(&self, end: usize) -> bool {
+        self.send_queue().is_sending(end)
+    }
+
+    /// The position of the queue and its length, in bytes of cost.
+    pub(crate) fn send_queue(&self) -> strandline_replication::group::SendQueue {
         let queue = lock(&self.queue);
-        // This is `position < end <= position + cost`, in wrapping arithmetic.
-        (1..=queue.cost).contains(&end.wrapping_sub(queue.position))
+        strandline_replication::group::SendQueue { position: queue.position, len: queue.cost }
     }
 
     /// Whether nothing is queued or being sent.

@@ -17,6 +17,9 @@
 //! A peer sends as much as it can read, so replicas that are corrupt in different places repair
 //! each other.
 //!
+//! Disk tasks do all reading and writing, one at a time. `LogRepair::take_results` continues after
+//! each.
+//!
 //! # What the corruption affects
 //!
 //! | corrupt entries | effect | if no peer supplies them |
@@ -32,19 +35,20 @@
 //! (see [`rejoin`](super::rejoin)) and catches up from the leader. If a quorum is corrupt in the
 //! same place, no leader is elected and the replicas keep reporting the corruption.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use strandline_disk::canary;
 use strandline_engine::{Entry, Index};
 use strandline_wal::record::{Kind, Record};
-use strandline_wal::{Corruption, Lsn};
+use strandline_wal::{Corruption, Lsn, Repaired, Scrub};
 
 use super::Next;
 use super::tail::TailRepair;
+use crate::disk_task::Pending;
 use crate::raft::core::Core;
-use crate::raft::message::Body;
-use crate::raft::storage::log::Log;
+use crate::raft::message::{Body, Envelope, Message};
+use crate::raft::storage::log::{Log, LogReader};
 use crate::{Output, ReplicaId, Result, Term};
 
 /// The bytes scrubbed per tick after a read has failed.
@@ -53,6 +57,8 @@ const URGENT_SCRUB_LEN: u64 = 1 << 20;
 const ANSWER_LEN_MAX: u64 = 1 << 20;
 /// The request timeout doubles at most this many times.
 const BACKOFF_MAX: u32 = 4;
+/// The most requests of peers whose entries are being read. Further ones are dropped.
+const ANSWERS_MAX: usize = 8;
 
 /// Repairs one corrupt range at a time.
 #[derive(Debug, Default)]
@@ -73,6 +79,25 @@ pub(crate) struct LogRepair {
     last_leader: Option<ReplicaId>,
     /// The number of rounds in which a peer timed out, since the last useful answer.
     backoff: u32,
+    /// The task on which the repair waits.
+    task: Option<Pending<Done>>,
+    /// Set while the hard state records that the log is about to be discarded.
+    must_discard: bool,
+    /// The answers to peers whose entries are being read, oldest first.
+    answers: VecDeque<Pending<Envelope>>,
+}
+
+/// The result of a task.
+enum Done {
+    Scrubbed(strandline_wal::Result<Scrub>),
+    /// The next range to repair, if there is one.
+    Chosen(Option<Fetch>),
+    /// The entries from this peer were extended with local ones. If that has completed the range,
+    /// they were also written back.
+    Extended(Fetch, ReplicaId, Option<strandline_wal::Result<Repaired>>),
+    /// The applied entries are in durable tables, so the log can be discarded.
+    Flushed(strandline_engine::Result<()>),
+    Discarded(strandline_engine::Result<()>),
 }
 
 /// The half-open range of entries that is being fetched.
@@ -82,6 +107,8 @@ struct Fetch {
     end: u64,
     /// The end of the corruption that prompted the fetch. The range may extend further.
     corrupt_end: u64,
+    /// The term of the entry `end` as it was read when the fetch began, or 0 if it is unreadable.
+    read_end_term: Term,
     /// The entries received so far, starting at `first`.
     entries: Vec<Bytes>,
     /// The peer that is being asked, and the ticks since the request.
@@ -104,10 +131,26 @@ impl Fetch {
         self.first + u64::try_from(self.entries.len()).expect("they are in memory")
     }
 
+    /// The term of the entry after the range, or 0 if there is none.
+    fn end_term(&self, log: &Log) -> Term {
+        // A log with holes does not change, and some of its terms in memory are guesses.
+        if log.has_holes() { self.read_end_term } else { Term(log.term(self.end).unwrap_or(0)) }
+    }
+
+    /// Writes the complete range into the log.
+    fn write_back(&self, log: &LogReader) -> strandline_wal::Result<Repaired> {
+        assert!(!self.is_tail, "a tail may be uncommitted, and must not replace corrupt entries");
+        assert_eq!(self.next(), self.end, "exactly the requested entries are written back");
+
+        let record = |payload| Record { kind: Kind::ENTRY, payload };
+        let records: Vec<Record<'_>> = self.entries.iter().map(|entry| record(entry)).collect();
+        log.engine().log().repair(Lsn(self.first), &records)
+    }
+
     /// Extends the fetched entries with readable ones from the local log, since the peer may lack
     /// exactly those. This is valid only if the peer has matched the entry after the range, which
     /// proves that both logs have the same entries. An `end_term` of 0 means that there is none.
-    fn add_local_entries(&mut self, log: &Log, end_term: Term) {
+    fn add_local_entries(&mut self, log: &LogReader, end_term: Term) {
         while end_term > Term(0)
             && self.next() < self.end
             && let Ok(own) = log.entries(self.next(), self.end, ANSWER_LEN_MAX)
@@ -128,7 +171,7 @@ impl Fetch {
             first: Index(first),
             end: Index(self.end),
             before_term: Term(before_term),
-            end_term: Term(log.read_term(self.end).unwrap_or(0)),
+            end_term: self.end_term(log),
             is_tail: self.is_tail,
         })
     }
@@ -145,7 +188,7 @@ fn is_needed(core: &Core, corruption: &Corruption) -> bool {
 ///
 /// It covers all corruption in the segment, because a segment is rewritten as a whole. It extends
 /// up to a readable entry if there is one, so that the peer can compare the term of that entry.
-fn repair_range(log: &Log, all: &[Corruption], corruption: &Corruption) -> (u64, u64) {
+fn repair_range(log: &LogReader, all: &[Corruption], corruption: &Corruption) -> (u64, u64) {
     let segment_end = |first| log.engine().log().segment_end(first).map_or(0, |end| end.0);
     let end_of_segment = segment_end(corruption.first);
     let in_segment = || all.iter().filter(|other| segment_end(other.first) == end_of_segment);
@@ -160,22 +203,22 @@ fn repair_range(log: &Log, all: &[Corruption], corruption: &Corruption) -> (u64,
     (first, end)
 }
 
-/// Answers a peer's [`Body::RepairRequest`] with the entries that this replica may supply.
-pub(crate) fn answer_request(core: &Core, from: ReplicaId, request: &Body, output: &mut Output) {
+/// What a replica knows in memory about the entries that a peer has requested.
+struct Known {
+    /// The term of the entry before the range, or `None` if it must be read.
+    before_term: Option<Option<u64>>,
+    applied: Index,
+}
+
+/// Reads the entries that this replica may supply for a [`Body::RepairRequest`].
+fn read_requested(log: &LogReader, known: &Known, request: &Body) -> Vec<Bytes> {
     let Body::RepairRequest { first, end, before_term, end_term, is_tail } = *request else {
-        return;
+        return Vec::new();
     };
 
-    let log = core.log();
     let matches_end = end_term.0 > 0 && log.read_term(end.0) == Some(end_term.0);
-    let before = first.0.saturating_sub(1);
-    // In a log that was opened with unreadable ranges (*holes*), the in-memory term of an
-    // unreadable entry is only a guess.
-    let own_before_term = if log.has_holes() && before > core.apply_tracker.flushed().0 {
-        log.read_term(before)
-    } else {
-        log.term(before)
-    };
+    let own_before_term =
+        known.before_term.unwrap_or_else(|| log.read_term(first.0.saturating_sub(1)));
     let matches_start =
         own_before_term == Some(before_term.0) || canary!("raft/repaired-behind-another-term");
     let end = match end_term {
@@ -184,16 +227,15 @@ pub(crate) fn answer_request(core: &Core, from: ReplicaId, request: &Body, outpu
         // The requester has no entry after the range. A missing tail may be uncommitted.
         Term(0) if matches_start && is_tail => end,
         // Without a later entry to compare, only committed entries may replace corrupt ones.
-        Term(0) if matches_start => end.min(Index(core.apply_tracker.applied().0 + 1)),
+        Term(0) if matches_start => end.min(Index(known.applied.0 + 1)),
         // The logs may differ, so the answer is empty.
         _ => first,
     };
 
-    let is_trimmed = first.0 < log.first();
     let mut entries = Vec::new();
     let mut next = first.0;
     let mut len = 0;
-    while !is_trimmed && next < end.0 && len < ANSWER_LEN_MAX {
+    while next < end.0 && len < ANSWER_LEN_MAX {
         // Another peer may have the entries that are unreadable here.
         let Ok(more) = log.entries(next, end.0, ANSWER_LEN_MAX - len) else { break };
         if more.is_empty() {
@@ -203,16 +245,15 @@ pub(crate) fn answer_request(core: &Core, from: ReplicaId, request: &Body, outpu
         len += more.iter().map(|entry| u64::try_from(entry.len()).unwrap_or(0)).sum::<u64>();
         entries.extend(more);
     }
-
-    let is_leader = core.consensus.is_leader();
-    let answer = Body::Repair { end_term, first, entries, is_leader, is_trimmed, is_tail };
-    core.send(from, answer, output);
+    entries
 }
 
 impl LogRepair {
     /// Checks the log that Raft has just been started from.
     pub(crate) fn raft_started(&mut self, core: &Core) {
         self.is_log_corrupt = core.log().has_holes();
+        self.current = None;
+        self.task = None;
     }
 
     /// Whether corruption keeps the replica from taking part in Raft.
@@ -232,6 +273,36 @@ impl LogRepair {
         }
     }
 
+    /// Answers a peer's [`Body::RepairRequest`] with the entries that this replica may supply.
+    pub(crate) fn answer_request(&mut self, core: &Core, from: ReplicaId, request: Body) {
+        let Body::RepairRequest { first, end_term, is_tail, .. } = request else { return };
+        if self.answers.len() >= ANSWERS_MAX {
+            return;
+        }
+
+        // In a log that was opened with unreadable ranges (*holes*), the in-memory term of an
+        // unreadable entry is only a guess.
+        let log = core.log();
+        let before = first.0.saturating_sub(1);
+        let is_guess = log.has_holes() && before > core.apply_tracker.flushed().0;
+        let before_term = (!is_guess).then(|| log.term(before));
+        let known = Known { before_term, applied: core.apply_tracker.applied() };
+
+        // The answer describes this moment, and leaves later as if the network had delayed it.
+        let is_leader = core.consensus.is_leader();
+        let is_trimmed = first.0 < log.first();
+        let body =
+            Body::Repair { end_term, first, entries: Vec::new(), is_leader, is_trimmed, is_tail };
+        let mut answer = core.envelope(from, Message { term: core.consensus.term(), body });
+        let log = log.reader();
+        self.answers.push_back(core.tasks.run(move || {
+            if let Body::Repair { entries, is_trimmed: false, .. } = &mut answer.message.body {
+                *entries = read_requested(&log, &known, &request);
+            }
+            answer
+        }));
+    }
+
     /// Starts or continues a repair.
     pub(crate) fn tick(
         &mut self,
@@ -239,47 +310,125 @@ impl LogRepair {
         tail: &TailRepair,
         output: &mut Output,
     ) -> Result<Next> {
-        self.scrub(core)?;
-        if self.current.is_none() {
-            let missing_tail = || tail.missing(core).map(|range| Fetch::new(range, range.1, true));
-            self.current = self.next_corrupt_range(core).or_else(missing_tail);
+        if self.task.is_some() {
+            return Ok(Next::Continue);
         }
-        self.ask_next_peer(core, output)
+
+        // Look for the cause of a failed read. A fetch in progress is not held up for that.
+        if self.current.is_none() && core.log().take_failed_read() {
+            let db = core.engine().clone();
+            self.task =
+                Some(core.tasks.run(move || Done::Scrubbed(db.log().scrub(URGENT_SCRUB_LEN))));
+            return Ok(Next::Continue);
+        }
+        self.choose_range(core, tail, output)
     }
 
-    /// Looks for the cause of a failed read, and retries postponed ranges if the scrub has news.
-    fn scrub(&mut self, core: &Core) -> Result<()> {
-        let wal = core.engine().log();
-        if core.log().take_failed_read() {
-            let scrub = wal.scrub(URGENT_SCRUB_LEN)?;
-            if scrub.finished || !scrub.corruptions.is_empty() {
-                self.postponed.clear();
-            } else {
-                core.log().note_failed_read();
-            }
-        }
-
-        let scrubbed = (core.engine().scrub_passes(), wal.corruptions());
+    /// Continues the present fetch, or starts to choose the next one.
+    fn choose_range(
+        &mut self,
+        core: &mut Core,
+        tail: &TailRepair,
+        output: &mut Output,
+    ) -> Result<Next> {
+        // Postponed ranges are retried if the scrub has news.
+        let scrubbed = (core.engine().scrub_passes(), core.engine().log().corruptions());
         if scrubbed != self.scrubbed {
             self.scrubbed = scrubbed;
             self.postponed.clear();
         }
-        Ok(())
+
+        if self.current.is_none() && !self.scrubbed.1.is_empty() {
+            self.task = Some(self.find_corrupt_range(core));
+            return Ok(Next::Continue);
+        }
+        self.fetch_or_fetch_tail(core, tail, output)
+    }
+
+    fn fetch_or_fetch_tail(
+        &mut self,
+        core: &mut Core,
+        tail: &TailRepair,
+        output: &mut Output,
+    ) -> Result<Next> {
+        if self.current.is_none() {
+            self.current = tail.missing(core).map(|range| Fetch::new(range, range.1, true));
+        }
+        self.ask_next_peer(core, output)
     }
 
     /// Chooses the next range to repair, preferring entries that the tables do not cover.
-    fn next_corrupt_range(&self, core: &Core) -> Option<Fetch> {
-        let all = core.engine().log().corruptions();
-        let (needed, mut flushed): (Vec<_>, Vec<_>) =
-            all.iter().partition(|corruption| is_needed(core, corruption));
-        if self.is_log_corrupt && !needed.is_empty() {
-            flushed.clear();
+    fn find_corrupt_range(&self, core: &Core) -> Pending<Done> {
+        let all = self.scrubbed.1.clone();
+        let (mut chosen, flushed): (Vec<_>, Vec<_>) =
+            all.iter().cloned().partition(|corruption| is_needed(core, corruption));
+        if !self.is_log_corrupt || chosen.is_empty() {
+            chosen.extend(flushed);
         }
-        needed.into_iter().chain(flushed).find_map(|corruption| {
-            let (first, end) = repair_range(core.log(), &all, corruption);
-            let is_due = first < end && !self.postponed.contains(&first);
-            is_due.then(|| Fetch::new((first, end), corruption.end.0, false))
+
+        let log = core.log().reader();
+        let postponed = self.postponed.clone();
+        core.tasks.run(move || {
+            Done::Chosen(chosen.iter().find_map(|corruption| {
+                let (first, end) = repair_range(&log, &all, corruption);
+                (first < end && !postponed.contains(&first)).then(|| Fetch {
+                    read_end_term: Term(log.read_term(end).unwrap_or(0)),
+                    ..Fetch::new((first, end), corruption.end.0, false)
+                })
+            }))
         })
+    }
+
+    /// Continues after the disk tasks that have ended.
+    pub(crate) fn take_results(
+        &mut self,
+        core: &mut Core,
+        tail: &TailRepair,
+        output: &mut Output,
+    ) -> Result<Next> {
+        while let Some(answer) = self.answers.front().and_then(Pending::take) {
+            self.answers.pop_front();
+            output.messages.push(answer);
+        }
+        if std::mem::take(&mut self.must_discard) {
+            self.remove_entries(core);
+        }
+
+        match Pending::take_from(&mut self.task) {
+            None => Ok(Next::Continue),
+            Some(Done::Scrubbed(scrub)) => {
+                let scrub = scrub?;
+                if scrub.finished || !scrub.corruptions.is_empty() {
+                    self.postponed.clear();
+                } else {
+                    core.log().note_failed_read();
+                }
+                self.choose_range(core, tail, output)
+            }
+            Some(Done::Chosen(fetch)) => {
+                self.current = fetch;
+                self.fetch_or_fetch_tail(core, tail, output)
+            }
+            Some(Done::Extended(fetch, _, None)) => {
+                self.current = Some(fetch);
+                self.ask_next_peer(core, output)
+            }
+            Some(Done::Extended(fetch, from, Some(written))) => {
+                self.finish_write_back(core, (fetch, from), written, output)
+            }
+            Some(Done::Flushed(Err(error))) if error.is_full() => Ok(Next::Continue),
+            Some(Done::Flushed(flushed)) => {
+                flushed?;
+
+                // Save that entries are lost before discarding the log. In the other order, a crash
+                // would leave a replica that lacks acknowledged entries and votes as if it had them.
+                core.hard_state.save(core.hard_state.get().without_log());
+                self.current = None;
+                self.must_discard = true;
+                Ok(Next::Continue)
+            }
+            Some(Done::Discarded(discarded)) => Ok(discarded.map(|()| Next::RestartRaft)?),
+        }
     }
 
     /// Sends the next request, unless one is outstanding and has not timed out.
@@ -318,7 +467,8 @@ impl LogRepair {
         if let Some((leader, term)) = leader
             && self.is_log_corrupt
         {
-            return self.discard_log(core, leader, term);
+            self.discard_log(core, leader, term);
+            return Ok(Next::Continue);
         }
 
         let is_blocked_leader = is_blocked_leader(core, first, end);
@@ -373,15 +523,19 @@ impl LogRepair {
         else {
             return Ok(Next::Continue);
         };
+        if self.task.is_some() {
+            return Ok(Next::Continue);
+        }
         if is_leader && is_trimmed && self.is_log_corrupt {
-            return self.discard_log(core, from, term);
+            self.discard_log(core, from, term);
+            return Ok(Next::Continue);
         }
 
         let Some(fetch) = &mut self.current else { return Ok(Next::Continue) };
         let is_asked = fetch.asked.is_some_and(|(peer, _)| peer == from);
         // The peer has checked its entries against the `end_term` in the request. If this log has
         // another entry there by now, that check no longer proves anything.
-        let is_for_this_log = core.log().read_term(fetch.end).unwrap_or(0) == end_term.0;
+        let is_for_this_log = fetch.end_term(core.log()) == end_term;
         if !is_asked || !is_for_this_log || first.0 != fetch.next() || is_tail != fetch.is_tail {
             return Ok(Next::Continue);
         }
@@ -391,38 +545,40 @@ impl LogRepair {
         let count_max = usize::try_from(fetch.end - first.0).unwrap_or(usize::MAX);
         let is_valid = (1..=count_max).contains(&entries.len())
             && (first.0..).zip(&entries).all(|(at, entry)| Entry::decode(Index(at), entry).is_ok());
-        if is_valid {
-            self.backoff = 0;
-            fetch.entries.extend(entries);
-            fetch.add_local_entries(core.log(), end_term);
-        } else {
+        if !is_valid {
             fetch.failed.insert(from);
+            return self.ask_next_peer(core, output);
+        }
+        self.backoff = 0;
+        fetch.entries.extend(entries);
+
+        let Some(mut fetch) = self.current.take_if(|fetch| !is_tail || fetch.next() >= fetch.end)
+        else {
+            return self.ask_next_peer(core, output);
+        };
+        if is_tail {
+            return tail.append(core, fetch.first, fetch.entries).map(|()| Next::Continue);
         }
 
-        match self.current.take_if(|fetch| fetch.next() >= fetch.end) {
-            None => self.ask_next_peer(core, output),
-            Some(fetch) if fetch.is_tail => {
-                tail.append(core, fetch.first, fetch.entries).map(|()| Next::Continue)
-            }
-            Some(fetch) => self.write_back(core, fetch, from, output),
-        }
+        // One task does both, so that no truncation can come between the check above and the write.
+        let log = core.log().reader();
+        self.task = Some(core.tasks.run(move || {
+            fetch.add_local_entries(&log, end_term);
+            let written = (fetch.next() >= fetch.end).then(|| fetch.write_back(&log));
+            Done::Extended(fetch, from, written)
+        }));
+        Ok(Next::Continue)
     }
 
-    /// Writes a complete range, whose last part came from `from`, into the log.
-    fn write_back(
+    /// Handles the result of writing back a complete range, whose last part came from `from`.
+    fn finish_write_back(
         &mut self,
         core: &mut Core,
-        mut fetch: Fetch,
-        from: ReplicaId,
+        (mut fetch, from): (Fetch, ReplicaId),
+        written: strandline_wal::Result<Repaired>,
         output: &mut Output,
     ) -> Result<Next> {
-        assert!(!fetch.is_tail, "a tail may be uncommitted, and must not replace corrupt entries");
-        assert_eq!(fetch.next(), fetch.end, "exactly the requested entries are written back");
-
-        let record = |payload| Record { kind: Kind::ENTRY, payload };
-        let records: Vec<Record<'_>> = fetch.entries.iter().map(|entry| record(entry)).collect();
-
-        match core.engine().log().repair(Lsn(fetch.first), &records) {
+        match written {
             Ok(repaired) => {
                 self.repaired += repaired.records;
                 self.postponed.clear();
@@ -451,7 +607,10 @@ impl LogRepair {
 
     /// Discards a log that `leader` has shown to be beyond repair. This is safe because a leader
     /// has every committed entry and the replica becomes `RecoveringTail` first.
-    fn discard_log(&mut self, core: &mut Core, leader: ReplicaId, term: Term) -> Result<Next> {
+    ///
+    /// It takes three exclusive tasks, which flush the state, save the hard state and remove the
+    /// entries.
+    fn discard_log(&mut self, core: &Core, leader: ReplicaId, term: Term) {
         assert!(self.is_log_corrupt, "a log that Raft can use is never discarded");
 
         // A late answer to an earlier repair says nothing about the range that is corrupt now.
@@ -460,39 +619,36 @@ impl LogRepair {
                 || fetch.leader == Some((leader, term))
         };
         if !self.current.as_ref().is_some_and(was_asked) {
-            return Ok(Next::Continue);
+            return;
         }
         if term < core.consensus.term() {
             // The leader is deposed. Start another round.
             self.current = None;
-            return Ok(Next::Continue);
+            return;
         }
 
         // If the corruption was found by a restart of Raft, the memtable may hold applied entries.
         // They must be in durable tables before the log, which is their only other copy, is gone.
         assert!(core.apply_tracker.is_idle(), "a log-corrupt replica issues no apply tasks");
-        match core.engine().flush().and_then(|()| core.engine().confirm()) {
-            Err(error) if error.is_full() => return Ok(Next::Continue),
-            flushed => flushed?,
-        }
+        let db = core.engine().clone();
+        let flush = move || Done::Flushed(db.flush().and_then(|()| db.confirm()));
+        self.task = Some(core.tasks.run_exclusive(flush));
+    }
 
-        // Save that entries are lost before discarding the log. In the other order, a crash would
-        // leave a replica that lacks acknowledged entries and votes as if it had them.
-        core.hard_state.save(core.hard_state.get().without_log())?;
-        self.current = None;
-
+    fn remove_entries(&mut self, core: &Core) {
         let flushed = core.apply_tracker.flushed();
         let all = core.engine().log().corruptions();
         let needed = all.iter().filter(|corruption| is_needed(core, corruption));
         let first_corrupt = needed.map(|corruption| corruption.first.0).min().unwrap_or(0);
         let last_valid = Index(first_corrupt.saturating_sub(1));
+
         // A witness keeps its valid prefix, because another voter may lack those entries.
-        if core.options.is_witness && last_valid > flushed {
-            core.engine().truncate(last_valid)?
-        } else {
-            core.engine().reset_log(Index(flushed.0 + 1))?
-        }
-        Ok(Next::RestartRaft)
+        let keeps_prefix = core.options.is_witness && last_valid > flushed;
+        let db = core.engine().clone();
+        self.task = Some(core.tasks.run_exclusive(move || {
+            let next = Index(flushed.0 + 1);
+            Done::Discarded(if keeps_prefix { db.truncate(last_valid) } else { db.reset_log(next) })
+        }));
     }
 
     /// Lets a log-corrupt replica rejoin Raft once no entry that it needs is corrupt.
@@ -512,10 +668,9 @@ fn is_blocked_leader(core: &Core, first: u64, end: u64) -> bool {
             && corruption.end.0 > uncommitted
             && corruption.first.0 >= first
     });
-    let missing = lost.map_or(first, |corruption| corruption.first.0).max(uncommitted);
-    core.consensus.is_leader()
-        && missing < end
-        && core.log().entries(missing, missing + 1, 1).is_err()
+    let missing = lost.map(|corruption| corruption.first.0.max(uncommitted));
+    let unreadable_end = end.min(core.log().first_in_memory());
+    core.consensus.is_leader() && missing.is_some_and(|missing| missing < unreadable_end)
 }
 
 #[cfg(test)]

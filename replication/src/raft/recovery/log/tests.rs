@@ -7,7 +7,7 @@
 use super::*;
 use crate::Event;
 use crate::RecoveryStatus;
-use crate::raft::replica::tests::{parts, restart_raft, sole_leader};
+use crate::raft::replica::tests::{parts, sole_leader};
 
 /// A delayed answer to a tail request may hold entries that were never committed.
 #[test]
@@ -15,7 +15,7 @@ fn an_answer_to_a_tail_request_does_not_repair_corruption() {
     let mut replica = sole_leader();
     let (core, repair, tail) = parts(&mut replica);
     let last = core.log().last();
-    let entries = core.log().entries(1, last + 1, u64::MAX).unwrap();
+    let entries = core.log().reader().entries(1, last + 1, u64::MAX).unwrap();
     let answer = |is_tail| Body::Repair {
         end_term: Term(0),
         first: Index(1),
@@ -45,8 +45,8 @@ fn discarding_the_log_keeps_applied_entries() {
     repair.is_log_corrupt = true;
     let asked = Some((ReplicaId(2), 0));
     repair.current = Some(Fetch { asked, ..Fetch::new((3, applied.0 + 1), 4, false) });
-    assert_eq!(repair.discard_log(core, ReplicaId(2), term).unwrap(), Next::RestartRaft);
-    restart_raft(&mut replica);
+    repair.discard_log(core, ReplicaId(2), term);
+    replica.step_and_apply(Event::LogMoved, &mut Output::default()).unwrap();
     let status = replica.status();
     assert_eq!((replica.engine().applied(), status.last), (applied, applied));
     assert_eq!(status.recovery_status, RecoveryStatus::RecoveringTail);

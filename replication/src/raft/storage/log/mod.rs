@@ -9,14 +9,20 @@
 
 mod changes;
 mod open;
+mod read;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use strandline_disk::blocking;
 use strandline_engine::{ENTRY_HEADER_LEN, Engine, Entry, EntryKind, Index};
-use strandline_wal::{Lsn, Reader, Records};
 
+pub(crate) use self::read::LogReader;
+use self::read::{Cursor, Fetch};
+use crate::disk_task::{DiskTasks, Pending};
 use crate::raft::applied_state::terms::Terms;
 use crate::raft::membership::{self, MembershipEntry};
 use crate::{Error, Result};
@@ -29,10 +35,6 @@ pub const READING_ROUND: EntryKind = EntryKind(23);
 /// The bytes of entries to cache. The cache is larger if more than this is not yet durable.
 const CACHE_LEN_MAX: u64 = 16 << 20;
 
-/// The number of WAL readers kept open for peers that are catching up. Each pins at most one
-/// segment.
-const CURSORS_MAX: usize = 8;
-
 /// A replica's log. Nothing else may append to the store's WAL.
 pub(crate) struct Log {
     db: Engine,
@@ -44,6 +46,9 @@ pub(crate) struct Log {
     memberships: BTreeMap<u64, MembershipEntry>,
     /// Open WAL readers, least recently used first.
     cursors: RefCell<Vec<Cursor>>,
+    /// The reads of old entries for peers, by their first index.
+    fetches: RefCell<BTreeMap<u64, Fetch>>,
+    tasks: DiskTasks,
     /// Whether the driver's threads write the log. Otherwise the replica polls it on each step.
     has_threads: bool,
     /// The bytes of entries that `append_some` passes to the WAL at once.
@@ -65,23 +70,18 @@ pub(crate) struct Log {
     /// Whether *holes*, which are ranges of unreadable entries, were found when the log was opened.
     has_holes: bool,
     /// Whether a read has failed, so that log repair should look for corruption.
-    has_failed_read: Cell<bool>,
+    has_failed_read: Arc<AtomicBool>,
+    /// The time of the last entry that has one, or 0 if there was none since the last flush.
+    last_time_ms: u64,
     /// Whether an append failed for lack of space.
     was_full: bool,
 }
 
+#[derive(Clone)]
 struct Cached {
     payload: Bytes,
     /// The value of `Log::bytes` after this entry.
     end: u64,
-}
-
-/// An open WAL reader, kept so that the next append to a lagging peer continues without a seek.
-struct Cursor {
-    reader: Reader,
-    /// A batch of records that was only partly consumed.
-    records: Option<Records>,
-    next: u64,
 }
 
 /// The result of an append.
@@ -105,16 +105,9 @@ impl Log {
         self.has_holes
     }
 
-    /// Reads an entry and returns its term, or `None` if it is absent or unreadable.
-    pub(crate) fn read_term(&self, index: u64) -> Option<u64> {
-        let is_there = (self.db.log().first().0..=self.last()).contains(&index);
-        let entries = is_there.then(|| self.entries(index, index + 1, 0).ok()).flatten()?;
-        header_of(index, entries.first()?).ok().map(|header| header.term)
-    }
-
     /// Whether a read has failed since the last call.
     pub(crate) fn take_failed_read(&self) -> bool {
-        self.has_failed_read.take()
+        self.has_failed_read.swap(false, Ordering::Relaxed)
     }
 
     /// Whether an append has failed for lack of space since the last call.
@@ -123,12 +116,13 @@ impl Log {
     }
 
     pub(crate) fn note_failed_read(&self) {
-        self.has_failed_read.set(true);
+        self.has_failed_read.store(true, Ordering::Relaxed);
     }
 
-    /// Closes the cached readers, after segments have been rewritten.
+    /// Closes the cached readers and forgets what they have read, after the WAL has changed.
     pub(crate) fn close_readers(&mut self) {
-        self.cursors.borrow_mut().clear();
+        self.cursors.get_mut().clear();
+        self.fetches.get_mut().clear();
     }
 
     /// Forgets all entries after a snapshot has emptied the WAL. `terms` come from the snapshot.
@@ -139,11 +133,25 @@ impl Log {
         self.samples.clear();
         self.fragments_len = 0;
         self.memberships.clear();
-        self.cursors.borrow_mut().clear();
+        self.close_readers();
     }
 
     pub(crate) fn engine(&self) -> &Engine {
         &self.db
+    }
+
+    pub(crate) fn last_time_ms(&self) -> u64 {
+        self.last_time_ms
+    }
+
+    pub(crate) fn tasks(&self) -> &DiskTasks {
+        &self.tasks
+    }
+
+    /// Lets a log without threads do their work on the replica's thread. Only simulations and tests
+    /// have such a log.
+    fn stand_in_for_threads(&self) -> Option<blocking::Scope> {
+        (!self.has_threads).then(blocking::allow)
     }
 
     /// The first entry that is in the log and whose predecessor's term is known. An append must
@@ -205,6 +213,7 @@ impl Log {
     /// Appends all of the entries or none.
     pub(crate) fn append(&mut self, payloads: &[Bytes]) -> Result<Appended> {
         let slices: Vec<&[u8]> = payloads.iter().map(|payload| &payload[..]).collect();
+        let _threads = self.stand_in_for_threads();
         match self.db.log().try_append_each(&slices) {
             Ok(Some(_)) => {}
             Ok(None) => return Ok(Appended::Wait),
@@ -273,6 +282,9 @@ impl Log {
             _ => {}
         }
 
+        if header.time_ms > 0 {
+            self.last_time_ms = header.time_ms;
+        }
         self.terms.push_entry(index, &header);
         self.last = index;
         self.bytes += u64::try_from(payload.len()).expect("a length fits 64 bits");
@@ -299,9 +311,19 @@ impl Log {
         self.last() + 1 - u64::try_from(self.cache.len()).expect("a length fits 64 bits")
     }
 
-    /// Removes the entries after `last`. The log and the apply tracker must be idle.
-    pub(crate) fn truncate(&mut self, last: u64) -> Result<()> {
-        assert!(self.is_idle(), "a truncation would wait for the disk");
+    /// Starts to remove the entries after `last` from the WAL. The log and the apply tracker must be
+    /// idle. Call [`finish_truncation`](Self::finish_truncation) when that has succeeded.
+    pub(crate) fn truncate(&mut self, last: u64) -> Pending<Result<()>> {
+        assert!(self.is_idle(), "no write is in flight during a truncation");
+
+        // A reader may have read ahead, and would send the removed entries to a peer.
+        self.close_readers();
+        let db = self.db.clone();
+        self.tasks.run_exclusive(move || Ok(db.truncate(Index(last))?))
+    }
+
+    /// Removes the entries after `last` from memory too.
+    pub(crate) fn finish_truncation(&mut self, last: u64) {
         let kept = (last + 1).saturating_sub(self.first_in_memory());
         self.cache.truncate(usize::try_from(kept).expect("it is in memory"));
         self.terms.truncate(last);
@@ -312,10 +334,6 @@ impl Log {
         self.last_fragmented = self.last_fragmented.min(last);
         self.last_reading = self.last_reading.min(last);
         self.memberships.retain(|index, _| *index <= last);
-
-        // A reader may have read ahead, and would send the removed entries to a peer.
-        self.cursors.borrow_mut().clear();
-        Ok(self.db.truncate(Index(last))?)
     }
 
     /// Records that the entries up to `index` are applied.
@@ -330,85 +348,8 @@ impl Log {
             wal.request(wal.last());
             return Ok(());
         }
+        let _threads = self.stand_in_for_threads();
         Ok(wal.pump()?)
-    }
-
-    /// Returns entries from `low..high`: at least one, and otherwise at most about `len_max` bytes.
-    pub(crate) fn entries(&self, low: u64, high: u64, len_max: u64) -> Result<Vec<Bytes>> {
-        let cached = self.first_in_memory();
-        if low < cached {
-            let read = self.read(low, high.min(cached), len_max);
-            if read.is_err() {
-                self.note_failed_read();
-            }
-            return read;
-        }
-        let skipped = usize::try_from(low - cached).expect("it is in memory");
-        let count = usize::try_from(high.saturating_sub(low)).unwrap_or(usize::MAX);
-        let mut len = 0;
-        let fits = |entry: &&Cached| {
-            let is_first = len == 0;
-            len += u64::try_from(entry.payload.len()).expect("a length fits 64 bits");
-            is_first || len <= len_max
-        };
-        let entries = self.cache.iter().skip(skipped).take(count).take_while(fits);
-        Ok(entries.map(|entry| entry.payload.clone()).collect())
-    }
-
-    /// Like [`entries`](Log::entries), but reads from the WAL.
-    fn read(&self, low: u64, high: u64, len_max: u64) -> Result<Vec<Bytes>> {
-        let mut cursors = self.cursors.borrow_mut();
-        let at = cursors.iter().position(|cursor| cursor.next == low);
-        let mut cursor = match at {
-            Some(at) => cursors.remove(at),
-            None => Cursor { reader: self.db.log().reader(Lsn(low)), records: None, next: low },
-        };
-
-        let mut entries = Vec::new();
-        let mut len = 0;
-        'filled: while cursor.next < high {
-            let records = match cursor.records.take() {
-                Some(records) => records,
-                None => match cursor.reader.next_records() {
-                    Ok(Some(records)) => records,
-                    Ok(None) => break,
-                    Err(error) if entries.is_empty() => return Err(error.into()),
-                    // The next read will report the error.
-                    Err(_) => return Ok(entries),
-                },
-            };
-
-            // The entries share the reader's memory. For a sealed segment that is its mapping.
-            let memory = Bytes::from_owner(records.clone());
-            for record in records.iter() {
-                let (lsn, record) = record.map_err(corrupt)?;
-                if lsn.0 < cursor.next {
-                    continue;
-                }
-                len += u64::try_from(record.payload.len()).expect("a length fits 64 bits");
-                if lsn.0 >= high || (len > len_max && !entries.is_empty()) {
-                    cursor.records = Some(records.clone());
-                    break 'filled;
-                }
-                entries.push(memory.slice_ref(record.payload));
-                cursor.next += 1;
-            }
-        }
-
-        // A reader that has reached the cache would only keep its segment from being reused.
-        if cursor.next < self.first_in_memory() {
-            cursors.push(cursor);
-        }
-        if cursors.len() > CURSORS_MAX {
-            cursors.remove(0);
-        }
-        Ok(entries)
-    }
-
-    /// Closes readers in trimmed segments, which would keep those segments from being reused.
-    pub(crate) fn close_trimmed_readers(&self) {
-        let first = self.db.log().first().0;
-        self.cursors.borrow_mut().retain(|cursor| cursor.next > first);
     }
 
     /// The index after which about `part / whole` of the log's bytes follow. For example, trimming
@@ -506,7 +447,7 @@ mod tests {
         let disk = SimulatedDisk::new(1);
         let db = Engine::open_with(disk, Path::new("/store"), options.clone(), Box::new(Nothing))
             .unwrap();
-        Log::open(db, Terms::default(), &options).unwrap()
+        Log::open(db, Terms::default(), &options, DiskTasks::default()).unwrap()
     }
 
     #[test]
@@ -552,9 +493,14 @@ mod tests {
         }
         let newest = log.first_in_memory() - 2;
         for low in [1, newest] {
-            assert_eq!(log.entries(low, low + 1, 1).unwrap().len(), 1);
+            assert_eq!(log.entries_for_peer(low, low + 1, 1), None);
+            let mut tasks = Vec::new();
+            log.tasks().hand_over(&mut tasks);
+            tasks.remove(0).run().deliver();
+            assert!(log.collect_fetched());
+            assert_eq!(log.entries_for_peer(low, low + 1, 1).unwrap().len(), 1);
         }
-        log.engine().log().trim(Lsn(newest - 1));
+        log.engine().log().trim(strandline_wal::Lsn(newest - 1));
         assert!(log.engine().log().first().0 > 2);
         log.close_trimmed_readers();
         let left: Vec<u64> = log.cursors.borrow().iter().map(|cursor| cursor.next).collect();

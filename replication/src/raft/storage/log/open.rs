@@ -5,15 +5,18 @@
 //! *hole*. A log with holes is opened all the same, so that `recovery/log` can repair it from
 //! peers.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use strandline_engine::{Engine, EngineOptions, Index};
 use strandline_wal::Lsn;
 
+use super::read::Cursor;
 use super::{Log, corrupt, header_of};
 use crate::Result;
+use crate::disk_task::DiskTasks;
 use crate::raft::applied_state::machine::{Replicated, malformed_local_state};
 use crate::raft::applied_state::terms::Terms;
 
@@ -25,12 +28,19 @@ const APPEND_LEN_MAX: u64 = 16 << 20;
 
 impl Log {
     /// Loads the unflushed entries of `db`. `terms` must reach at least to its flushed index.
-    pub(crate) fn open(db: Engine, terms: Terms, options: &EngineOptions) -> Result<Self> {
+    pub(crate) fn open(
+        db: Engine,
+        terms: Terms,
+        options: &EngineOptions,
+        tasks: DiskTasks,
+    ) -> Result<Self> {
         let mut log = Self {
             terms,
             cache: VecDeque::new(),
             memberships: BTreeMap::new(),
             cursors: RefCell::default(),
+            fetches: RefCell::default(),
+            tasks,
             has_threads: options.background,
             batch_len_max: APPEND_LEN_MAX.min(options.wal.segment_size / 4),
             last: db.flushed().0,
@@ -40,8 +50,9 @@ impl Log {
             bytes: 0,
             samples: VecDeque::new(),
             has_holes: false,
+            last_time_ms: 0,
             was_full: false,
-            has_failed_read: Cell::new(false),
+            has_failed_read: Arc::default(),
             db,
         };
 
@@ -106,11 +117,11 @@ impl Log {
             return Ok(());
         }
 
-        let mut read = self.read(flushed, flushed + 1, u64::MAX);
+        let mut read = Cursor::new(&self.db, flushed).read(flushed + 1, u64::MAX);
         if read.is_err() {
             while !wal.scrub(SCRUB_LEN)?.finished {}
             // The failure may have been transient.
-            read = self.read(flushed, flushed + 1, u64::MAX);
+            read = Cursor::new(&self.db, flushed).read(flushed + 1, u64::MAX);
         }
         let entries = match read {
             Ok(entries) => entries,
@@ -127,8 +138,6 @@ impl Log {
         let terms = entries.first().map(|payload| header_of(flushed, payload)).transpose()?;
         if terms.map(|header| header.term) != self.terms.get(flushed) {
             self.db.reset_log(Index(flushed + 1))?;
-            // The readers point into the discarded log.
-            self.close_readers();
         }
         Ok(())
     }

@@ -7,5 +7,6 @@ pub(super) mod membership;
 pub(super) mod modes;
 pub(super) mod nemesis;
 pub(super) mod node_loss;
+pub(super) mod outdated_files;
 pub(crate) mod stale_admission;
 pub(crate) mod stale_leader;

@@ -25,6 +25,7 @@ use crate::simulation::faults::lost_writes::LostWriteFaults;
 use crate::simulation::faults::membership::MembershipFaults;
 use crate::simulation::faults::modes::ModeFaults;
 use crate::simulation::faults::node_loss::NodeLoss;
+use crate::simulation::faults::outdated_files::OutdatedFileFaults;
 use crate::simulation::faults::stale_admission::StaleAdmissionScript;
 use crate::simulation::faults::stale_leader::{StaleLeader, StaleLeaderScript};
 use crate::simulation::replicas::NodeController;
@@ -43,6 +44,7 @@ fn interval(class: FaultClass) -> Option<u64> {
         | Campaigns | Figure8 | Membership | LostLinks | StaleLeader | MapChanges | ModeChanges => {
             Some(2 * SECOND)
         }
+        OutdatedFiles => Some(3 * SECOND),
         _ => None,
     }
 }
@@ -151,6 +153,7 @@ pub(crate) impl Simulation {
                 self.schedule_fault_end(class, id, 2 * SECOND);
             }
             FaultClass::LostWrites => self.start_lost_writes(id),
+            FaultClass::OutdatedFiles => self.put_back_older_file(id),
             FaultClass::Figure8 => self.start_figure8(),
             FaultClass::StaleLeader => self.start_stale_leader(),
             FaultClass::Departures => self.lose_machine(id),

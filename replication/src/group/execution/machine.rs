@@ -7,17 +7,18 @@
 //! 2. `apply` if the entry is a command, which executes it and collects the reply.
 //! 3. `published` once one or more entries are visible to readers, which delivers the replies.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use strandline_engine::{
     Changes, Engine, Entry, EntryKind, Error, GrowthCheck, Index, KeyspaceId, Result, StateMachine,
     keyspace_create_entry,
 };
 
-use super::proposals::{Matcher, Registry, lock};
-use super::slow_syncs::{LogProgress, SlowSyncs};
-use super::{Execution, Executor, GroupTime, LogId, READING_ROUND, ROUND, Waiter, round};
+use super::round;
+use crate::group::proposals::{Matcher, Registry};
+use crate::group::waiting::{Delay, Delays, Position};
+use crate::group::{Execution, Executor, GroupTime, LogId, READING_ROUND, ROUND, Waiter};
 
 /// The saved state of a [`GroupMachine`] is this magic, followed by the inner machine's state.
 const STATE_MAGIC: [u8; 4] = *b"SLG3";
@@ -115,16 +116,12 @@ type Hook = Box<dyn Fn(Option<&Error>) + Send + Sync>;
 /// The state that a [`GroupMachine`] shares with the threads that propose and read.
 #[derive(Default)]
 pub struct Shared {
-    pub(super) registry: Arc<Registry>,
+    pub(in crate::group) registry: Arc<Registry>,
     time: Arc<GroupTime>,
     execution: OnceLock<Arc<Execution>>,
     published: AtomicU64,
-    /// When slow work, such as a large entry, was last known to make progress on this replica or on
-    /// the leader. The time is on the steady clock (`Now::steady_us`).
-    busy_us: AtomicU64,
-    /// When a link between this replica and its leader or a follower was last congested.
-    congested_us: AtomicU64,
-    slow_syncs: Mutex<SlowSyncs>,
+    pub(in crate::group) delays: Delays,
+    is_executor_stuck: AtomicBool,
     failure: OnceLock<String>,
     hook: OnceLock<Hook>,
 }
@@ -152,38 +149,36 @@ impl Shared {
         Index(self.published.load(Ordering::Acquire))
     }
 
-    /// The last time on the steady clock at which a slow request or a large entry was known to be
-    /// in progress, or 0. A proposer should not give up while that is recent.
-    pub fn busy_us(&self) -> u64 {
-        let executing_us = self.execution().map_or(0, |execution| execution.busy_us());
-        executing_us.max(self.busy_us.load(Ordering::Relaxed))
+    /// Returns the microseconds since the last of `delays` that excuses a request which has waited
+    /// for `waited_us`, or `None` if there was none. The request's timeout counts from then. `now_us`
+    /// is on the steady clock.
+    pub fn since_delayed(&self, delays: &[Delay], waited_us: u64, now_us: u64) -> Option<u64> {
+        // The executor keeps its own record, because it also runs without a member.
+        if let Some(busy_us) =
+            self.execution().map(|execution| execution.busy_us()).filter(|us| *us > 0)
+        {
+            self.delays.note(Delay::Busy, busy_us);
+        }
+        self.delays.since(delays, waited_us, now_us)
     }
 
-    /// The last time on the steady clock at which messages of this replica were known to wait
-    /// behind other data on a saturated link, or 0. As with [`busy_us`](Self::busy_us), a proposer
-    /// should not give up while that is recent.
-    pub fn congested_us(&self) -> u64 {
-        self.congested_us.load(Ordering::Relaxed)
+    /// Looks for a [slow disk](Delay::SlowDisk) in a group that has no member, and thus no ticks.
+    /// Call it regularly while writes are waiting.
+    pub fn observe_disk(&self, db: &Engine, now_us: u64) {
+        let done = db.durable();
+        let last = Index(db.log().last().0);
+        let steps = db.log().disk_progress();
+        self.delays.observe_disk(Position { last, done, steps, has_other_work: false }, now_us);
     }
 
-    /// The last time on the steady clock at which writes were known to wait for slow disks. As with
-    /// [`busy_us`](Self::busy_us), a proposer should not give up while that is recent.
-    pub fn slow_sync_us(&self) -> Option<u64> {
-        lock(&self.slow_syncs).delayed_us()
+    /// Reports that the application cannot stop the request that its executor runs. Repeat the call
+    /// for as long as that holds.
+    pub fn report_stuck_executor(&self) {
+        self.is_executor_stuck.store(true, Ordering::Relaxed);
     }
 
-    /// Updates [`slow_sync_us`](Self::slow_sync_us) from the positions of the log. It must be called
-    /// regularly while writes are waiting.
-    pub fn observe_syncs(&self, log: LogProgress, now_us: u64) {
-        lock(&self.slow_syncs).observe(log, now_us);
-    }
-
-    pub(super) fn note_congested(&self, now_us: u64) {
-        self.congested_us.store(now_us, Ordering::Relaxed);
-    }
-
-    pub(super) fn note_busy(&self, now_us: u64) {
-        self.busy_us.store(now_us, Ordering::Relaxed);
+    pub(in crate::group) fn take_stuck_executor(&self) -> bool {
+        self.is_executor_stuck.swap(false, Ordering::Relaxed)
     }
 
     /// The error that stopped the engine, if any.

@@ -32,7 +32,7 @@ pub struct Request {
 
 /// The reason why a request is not executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Skipped {
+pub(in crate::group) enum Skipped {
     /// The request was already executed.
     Repeated,
     /// The session is not open, or the request is too old to know whether it was executed.
@@ -51,7 +51,7 @@ struct Session {
 
 /// The open sessions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sessions {
+pub(in crate::group) struct Sessions {
     open: BTreeMap<u64, Session>,
     /// The last use and the id of each session, least recently used first.
     by_use: BTreeSet<(u64, u64)>,
@@ -59,7 +59,7 @@ pub(super) struct Sessions {
 
 impl Sessions {
     /// Opens the session named by `index`. Returns the session that was evicted for it, if any.
-    pub(super) fn open(&mut self, index: u64) -> Option<u64> {
+    pub(in crate::group) fn open(&mut self, index: u64) -> Option<u64> {
         self.open.insert(index, Session { highest: 0, window: 0, used: index });
         self.by_use.insert((index, index));
         if self.open.len() <= SESSIONS_MAX {
@@ -71,36 +71,36 @@ impl Sessions {
     }
 
     /// Closes a session, if it is open.
-    pub(super) fn close(&mut self, id: u64) {
+    pub(in crate::group) fn close(&mut self, id: u64) {
         if let Some(session) = self.open.remove(&id) {
             self.by_use.remove(&(session.used, id));
         }
     }
 
     /// Returns the open sessions, least recently used first.
-    pub(super) fn by_use(&self) -> impl ExactSizeIterator<Item = u64> {
+    pub(in crate::group) fn by_use(&self) -> impl ExactSizeIterator<Item = u64> {
         self.by_use.iter().map(|(_, id)| *id)
     }
 
     /// Returns the sessions that no entry from `index` on has used, least recently used first.
-    pub(super) fn unused_since(&self, index: u64) -> impl Iterator<Item = u64> {
+    pub(in crate::group) fn unused_since(&self, index: u64) -> impl Iterator<Item = u64> {
         self.by_use.range(..(index, 0)).map(|(_, id)| *id)
     }
 
     /// The highest number that a session has executed, or `None` if it is not open.
-    pub(super) fn highest(&self, session: u64) -> Option<u64> {
+    pub(in crate::group) fn highest(&self, session: u64) -> Option<u64> {
         self.open.get(&session).map(|session| session.highest)
     }
 
     /// Returns whether [`execute`](Self::execute) would accept a request.
-    pub(super) fn is_new(&self, request: Request) -> bool {
+    pub(in crate::group) fn is_new(&self, request: Request) -> bool {
         let Some(session) = self.open.get(&request.session) else { return false };
         let is_unused = |age: u64| age < SESSION_WINDOW && session.window & (1 << age) == 0;
         request.number > 0 && session.highest.checked_sub(request.number).is_none_or(is_unused)
     }
 
     /// Marks the request in the entry at `index` as executed, or returns why it must be skipped.
-    pub(super) fn execute(&mut self, index: u64, request: Request) -> Option<Skipped> {
+    pub(in crate::group) fn execute(&mut self, index: u64, request: Request) -> Option<Skipped> {
         let Some(session) = self.open.get_mut(&request.session) else {
             return Some(Skipped::Expired);
         };
@@ -129,7 +129,7 @@ impl Sessions {
     }
 
     /// Appends the encoded table to `out`.
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(in crate::group) fn encode(&self, out: &mut Vec<u8>) {
         let count = u32::try_from(self.open.len()).expect("sessions are bounded");
         out.extend_from_slice(&count.to_le_bytes());
         for (id, session) in &self.open {
@@ -141,7 +141,7 @@ impl Sessions {
     }
 
     /// Decodes a table and returns it with the bytes that follow, or `None` if it is truncated.
-    pub(super) fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
+    pub(in crate::group) fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (count, mut rest) = bytes.split_first_chunk::<4>()?;
         let mut sessions = Sessions::default();
         for _ in 0..u32::from_le_bytes(*count) {

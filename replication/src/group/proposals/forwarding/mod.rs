@@ -14,7 +14,7 @@
 //! the leader remembers.
 //!
 //! Only the leader of the proposal's term answers queries. Once that term has ended, the follower
-//! learns the outcome from its own log, as [`proposals`](super::proposals) describes.
+//! learns the outcome from its own log, as [`proposals`](crate::group::proposals) describes.
 
 mod received;
 
@@ -26,9 +26,9 @@ use strandline_disk::random::mix;
 use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader, Index};
 
 use self::received::ReceivedForwards;
-use super::message::QUERY_LEN_MAX;
-use super::proposals::{Forwarded, Registry, lock};
-use super::{
+use crate::group::message::QUERY_LEN_MAX;
+use crate::group::proposals::{Forwarded, Registry, lock};
+use crate::group::{
     Completion, Effects, Failure, ForwardNumber, NodeId, PeerMessage, Proposal, Refusal, Tag,
     Waiter,
 };
@@ -67,7 +67,7 @@ fn arrival_us(len: usize, earlier_us: u64, now_us: u64) -> u64 {
 
 /// Both sides of forwarding on one member.
 #[derive(Debug)]
-pub(super) struct Forwarding {
+pub(in crate::group) struct Forwarding {
     /// Holds the proposals that this node has forwarded. The applying thread shares it, and
     /// completes those whose entries it applies.
     registry: Arc<Registry>,
@@ -85,7 +85,11 @@ pub(super) struct Forwarding {
 
 impl Forwarding {
     /// The numbers in `seeds` must not all be the same as in an earlier process of this node.
-    pub(super) fn new(registry: Arc<Registry>, election_us: u64, seeds: [u64; 3]) -> Self {
+    pub(in crate::group) fn new(
+        registry: Arc<Registry>,
+        election_us: u64,
+        seeds: [u64; 3],
+    ) -> Self {
         Self {
             registry,
             election_us,
@@ -97,23 +101,23 @@ impl Forwarding {
         }
     }
 
-    pub(super) fn set_election_us(&mut self, election_us: u64) {
+    pub(in crate::group) fn set_election_us(&mut self, election_us: u64) {
         self.election_us = election_us;
     }
 
     /// A number that tells this process from the others of its node.
-    pub(super) fn nonce(&self) -> u64 {
+    pub(in crate::group) fn nonce(&self) -> u64 {
         self.nonce
     }
 
     /// Whether a proposal that this node has sent still waits for its outcome.
-    pub(super) fn has_unanswered(&self) -> bool {
+    pub(in crate::group) fn has_unanswered(&self) -> bool {
         self.registry.with_forwarded(|all| !all.is_empty())
     }
 
     /// The time by which the large unanswered proposals of `term` should have reached the leader,
     /// or 0 if there are none. The leader cannot report that it is busy with them before then.
-    pub(super) fn last_arrival_us(&self, term: u64) -> u64 {
+    pub(in crate::group) fn last_arrival_us(&self, term: u64) -> u64 {
         self.registry.with_forwarded(|all| {
             let of_term = all.values().filter(|sent| sent.term == term);
             of_term.map(|sent| sent.arrival_us).max().unwrap_or(0)
@@ -122,14 +126,14 @@ impl Forwarding {
 
     /// Sends `Busy` to each peer whose large reply may still be in transit, so that it keeps
     /// waiting.
-    pub(super) fn announce_replies(&mut self, now_us: u64, effects: &mut Effects) {
+    pub(in crate::group) fn announce_replies(&mut self, now_us: u64, effects: &mut Effects) {
         self.reply_arrivals_us.retain(|_, arrival_us| now_us < *arrival_us);
         effects.messages.extend(self.reply_arrivals_us.keys().map(|to| (*to, PeerMessage::Busy)));
     }
 
     /// Sends a well-formed proposal to the leader of `term`. `is_traceable` says whether this
     /// replica's own log can reveal the outcome. A witness's cannot, because it applies no entries.
-    pub(super) fn send(
+    pub(in crate::group) fn send(
         &mut self,
         proposal: Proposal,
         (leader, term): (NodeId, u64),
@@ -174,12 +178,12 @@ impl Forwarding {
     }
 
     /// Removes a proposal that this node has sent. The caller must complete it.
-    pub(super) fn take(&self, id: u64) -> Option<Forwarded> {
+    pub(in crate::group) fn take(&self, id: u64) -> Option<Forwarded> {
         self.registry.with_forwarded(|all| all.remove(&id))
     }
 
     /// Refuses a proposal that has certainly not left this node.
-    pub(super) fn refuse_unsent(&self, id: u64) {
+    pub(in crate::group) fn refuse_unsent(&self, id: u64) {
         if let Some(sent) = self.take(id) {
             sent.waiter.fail(Failure::Refused(Refusal::LeaderUnreachable(sent.leader)));
         }
@@ -188,7 +192,7 @@ impl Forwarding {
     /// Resets the backoff of the queries to `peer`, because a connection is or was down. The
     /// frequent early queries would otherwise be lost in the outage, and the next one after it
     /// would come late.
-    pub(super) fn note_outage(&self, peer: NodeId, now_us: u64) {
+    pub(in crate::group) fn note_outage(&self, peer: NodeId, now_us: u64) {
         self.registry.with_forwarded(|all| {
             for sent in all.values_mut().filter(|sent| sent.leader == peer) {
                 sent.waiting_since_us = now_us;
@@ -199,7 +203,7 @@ impl Forwarding {
 
     /// Shortens the deadlines of the proposals whose leader may never answer. The wait is longer if
     /// this replica's own log can still reveal the outcome.
-    pub(super) fn hurry(&self, now_us: u64, is_lost: impl Fn(NodeId) -> bool) {
+    pub(in crate::group) fn hurry(&self, now_us: u64, is_lost: impl Fn(NodeId) -> bool) {
         self.registry.with_forwarded(|all| {
             for sent in all.values_mut().filter(|sent| is_lost(sent.leader)) {
                 let elections = if sent.is_traceable { TRACE_ELECTIONS } else { 2 };
@@ -211,7 +215,7 @@ impl Forwarding {
     /// Keeps the proposals of `term` from expiring, because the group is busy with slow work. Each
     /// gets at least `TRACE_ELECTIONS` election timeouts from now, as after a
     /// [`hurry`](Self::hurry).
-    pub(super) fn postpone(&self, term: u64, now_us: u64) {
+    pub(in crate::group) fn postpone(&self, term: u64, now_us: u64) {
         let deadline_us = now_us + TRACE_ELECTIONS * self.election_us;
         self.registry.with_forwarded(|all| {
             for sent in all.values_mut().filter(|sent| sent.term == term) {
@@ -223,7 +227,7 @@ impl Forwarding {
     }
 
     /// Reports the proposals that have waited too long as unknown. `term` is this replica's.
-    pub(super) fn expire(&self, term: u64, knows_leader: bool, now_us: u64) {
+    pub(in crate::group) fn expire(&self, term: u64, knows_leader: bool, now_us: u64) {
         // However long an election takes, the first entry of the new term settles the outcome.
         let awaits_election =
             |sent: &Forwarded| sent.is_traceable && (!knows_leader || sent.term < term);
@@ -236,7 +240,7 @@ impl Forwarding {
     }
 
     /// Sends the query that is due for the proposals of `term`, which all have the same leader.
-    pub(super) fn query(&self, term: u64, now_us: u64, effects: &mut Effects) {
+    pub(in crate::group) fn query(&self, term: u64, now_us: u64, effects: &mut Effects) {
         let mut leader = None;
         let mut forwards = Vec::new();
         self.registry.with_forwarded(|all| {
@@ -258,7 +262,7 @@ impl Forwarding {
     }
 
     /// Reports all proposals that this node has sent as unknown, before a shutdown.
-    pub(super) fn abandon(&self) {
+    pub(in crate::group) fn abandon(&self) {
         for sent in self.registry.take_forwarded(|_| true) {
             sent.waiter.fail(Failure::Unknown);
         }
@@ -266,7 +270,7 @@ impl Forwarding {
 
     /// Only for the canary `group/forward-resent`, a deliberate bug: takes back the proposals that
     /// were sent to an earlier leader, which may already have appended them.
-    pub(super) fn take_for_resending(&self, leader: NodeId) -> Vec<Proposal> {
+    pub(in crate::group) fn take_for_resending(&self, leader: NodeId) -> Vec<Proposal> {
         let taken = self.registry.take_forwarded(|sent| sent.leader != leader);
         let proposal = |sent: Forwarded| Proposal {
             entries: sent.canary_entries.unwrap_or_default(),
@@ -276,32 +280,37 @@ impl Forwarding {
     }
 
     /// Sets the term in which this node leads, or `None` if it does not.
-    pub(super) fn lead(&mut self, term: Option<u64>) {
+    pub(in crate::group) fn lead(&mut self, term: Option<u64>) {
         self.received.lead(term);
     }
 
     /// Whether this leader has reached its limit of follower processes to remember. It ignores
     /// proposals from further ones, so it must end its term.
-    pub(super) fn is_full(&self) -> bool {
+    pub(in crate::group) fn is_full(&self) -> bool {
         self.received.is_full()
     }
 
     /// Notes a peer's proposal for `term`, so that a later query does not refuse it. Returns false
     /// if it must be dropped without a reply.
-    pub(super) fn admit(&mut self, from: NodeId, number: ForwardNumber, term: u64) -> bool {
+    pub(in crate::group) fn admit(
+        &mut self,
+        from: NodeId,
+        number: ForwardNumber,
+        term: u64,
+    ) -> bool {
         self.received.admit(from, number, term)
     }
 
     /// Returns the waiter through which the outcome of a peer's proposal gets back to it.
     /// `format` is the encoding of the replies.
-    pub(super) fn waiter(&self, from: NodeId, id: u64, format: u8) -> Waiter {
+    pub(in crate::group) fn waiter(&self, from: NodeId, id: u64, format: u8) -> Waiter {
         let tag = Tag { client: from.0, sequence: id, cost: 0 };
         Waiter { tag, format, replies: Vec::new(), sink: self.remote.clone() }
     }
 
     /// Answers the fields of a [`PeerMessage::ForwardQuery`] on the node `own`.
     /// `forwards` holds the id and the sequence number of each proposal.
-    pub(super) fn answer(
+    pub(in crate::group) fn answer(
         &mut self,
         own: NodeId,
         (from, incarnation): (NodeId, u64),
@@ -315,12 +324,12 @@ impl Forwarding {
     }
 
     /// Whether a peer's proposal has an outcome that has not been sent.
-    pub(super) fn has_completions(&self) -> bool {
+    pub(in crate::group) fn has_completions(&self) -> bool {
         !lock(&self.remote).is_empty()
     }
 
     /// Removes the outcomes of the peers' proposals, and returns the replies to send.
-    pub(super) fn take_replies(&mut self, now_us: u64) -> Vec<(NodeId, PeerMessage)> {
+    pub(in crate::group) fn take_replies(&mut self, now_us: u64) -> Vec<(NodeId, PeerMessage)> {
         let completions = std::mem::take(&mut *lock(&self.remote));
         let mut messages = Vec::with_capacity(completions.len());
         for Completion { tag, replies, executed, last, failure } in completions {

@@ -1,4 +1,4 @@
-//! The log entry of a round of the [executor](super::Executor).
+//! The log entry of a round of the [executor](crate::group::Executor).
 //!
 //! A *round* is a batch of requests that the leader has executed together. Its entry holds their
 //! changes. `Execution` builds the entry, and `GroupMachine` splits it on each replica.
@@ -38,17 +38,17 @@ const OMITTED: u32 = u32::MAX;
 
 /// The outcome of a forwarded proposal that has written in the round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ForwardedReply<'a> {
+pub(in crate::group) struct ForwardedReply<'a> {
     /// The id that the follower chose for the proposal.
-    pub(super) id: u64,
+    pub(in crate::group) id: u64,
     /// The number of its requests that were executed.
-    pub(super) executed: u64,
+    pub(in crate::group) executed: u64,
     /// `None` if they were omitted.
-    pub(super) replies: Option<&'a [u8]>,
+    pub(in crate::group) replies: Option<&'a [u8]>,
 }
 
 /// Returns the start of an entry, to which the caller appends the command.
-pub(super) fn begin_entry<'a>(
+pub(in crate::group) fn begin_entry<'a>(
     time_ms: u64,
     forwarded: impl ExactSizeIterator<Item = ForwardedReply<'a>>,
     is_short_of_space: bool,
@@ -93,7 +93,7 @@ pub fn mark_round_as_reading(entry: &mut [u8]) {
 
 /// Passes the forwarded replies in the bytes after an entry's header to `visit`, and returns the
 /// machine's command.
-pub(super) fn split<'a>(
+pub(in crate::group) fn split<'a>(
     bytes: &'a [u8],
     mut visit: impl FnMut(ForwardedReply<'a>),
 ) -> Result<&'a [u8]> {

@@ -12,8 +12,8 @@
 
 use strandline_disk::canary;
 
-use super::{GroupId, NodeId, Refusal};
 use crate::cluster::ClusterMap;
+use crate::group::{GroupId, NodeId, Refusal};
 use crate::{RaftReplica, Status};
 
 /// A stopping member closes at the latest after `max(STOP_TIMEOUT_US_MIN, 2 * election timeout)`.
@@ -24,12 +24,12 @@ const STOP_TIMEOUT_US_MIN: u64 = 500_000;
 const LINK_CHECK_TOKEN: u64 = 1 << 61;
 
 #[derive(Debug)]
-pub(super) struct Handover {
+pub(in crate::group) struct Handover {
     group: GroupId,
     election_us: u64,
     /// Whether the node is about to stop.
     has_resigned: bool,
-    /// Whether the member has therefore started a transfer since it became the leader.
+    /// Whether the member has therefore started a transfer since it last was no leader.
     is_handing_over: bool,
     stop: Option<Stop>,
     /// Whether this replica is next to be removed from its group.
@@ -59,12 +59,12 @@ struct Stop {
 
 /// The work that keeps a stopping member from closing.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Duties {
-    pub(super) is_leader: bool,
+pub(in crate::group) struct Duties {
+    pub(in crate::group) is_leader: bool,
     /// Whether a proposal in its log or executor waits for its outcome.
-    pub(super) has_pending: bool,
+    pub(in crate::group) has_pending: bool,
     /// Whether a proposal that it has forwarded waits for its outcome.
-    pub(super) has_forwarded: bool,
+    pub(in crate::group) has_forwarded: bool,
 }
 
 impl Duties {
@@ -75,7 +75,7 @@ impl Duties {
 
 /// The next step of a deposed leader that checks the connection to its successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LinkCheck {
+pub(in crate::group) enum LinkCheck {
     /// Start a linearizable read with this token. Its result needs messages in both directions.
     Start(u64),
     /// That read has had no result for an election timeout.
@@ -83,7 +83,7 @@ pub(super) enum LinkCheck {
 }
 
 impl Handover {
-    pub(super) fn new(group: GroupId, election_us: u64) -> Self {
+    pub(in crate::group) fn new(group: GroupId, election_us: u64) -> Self {
         Self {
             group,
             election_us,
@@ -99,25 +99,26 @@ impl Handover {
         }
     }
 
-    pub(super) fn set_election_us(&mut self, election_us: u64) {
+    pub(in crate::group) fn set_election_us(&mut self, election_us: u64) {
         self.election_us = election_us;
     }
 
     /// Notes that the node is about to stop.
-    pub(super) fn resign(&mut self) {
+    pub(in crate::group) fn resign(&mut self) {
         self.has_resigned = true;
     }
 
-    /// Returns whether the member must start a transfer at this tick, because it has resigned. A
-    /// transfer holds up writes, so it is tried only once each time that the member leads.
-    pub(super) fn is_transfer_due(&mut self, is_leader: bool) -> bool {
-        let was_handing_over = self.is_handing_over;
-        self.is_handing_over = is_leader && self.has_resigned;
-        self.is_handing_over && !was_handing_over
+    /// Returns whether this leader must start a transfer now. A transfer holds up writes, so it is
+    /// tried only once each time that a resigned member leads, and once for the shutdown.
+    pub(super) fn take_due_transfer(&mut self) -> bool {
+        let is_resigning = self.has_resigned && !std::mem::replace(&mut self.is_handing_over, true);
+        let stop = self.stop.as_mut();
+        stop.is_some_and(|stop| !std::mem::replace(&mut stop.has_asked_successor, true))
+            || is_resigning
     }
 
     /// Starts the shutdown, unless it has started.
-    pub(super) fn stop(&mut self, is_leader: bool, now_us: u64) {
+    pub(in crate::group) fn stop(&mut self, is_leader: bool, now_us: u64) {
         // Followers keep forwarding until they hear of the new leader. A former leader stays to
         // refuse those writes, because their outcome would otherwise be unknown for a while.
         let linger_us = if is_leader { 2 * self.election_us / 3 } else { 0 };
@@ -129,25 +130,21 @@ impl Handover {
         });
     }
 
-    pub(super) fn is_stopping(&self) -> bool {
+    pub(in crate::group) fn is_stopping(&self) -> bool {
         self.stop.is_some()
     }
 
-    /// Advances the shutdown, and returns whether the member must start a transfer now.
-    pub(super) fn advance_stop(&mut self, duties: Duties, status: &Status, now_us: u64) -> bool {
-        let Some(stop) = &mut self.stop else { return false };
-        if !duties.is_leader && !duties.has_proposals() {
+    /// Notes since when a stopping member has had nothing to do.
+    pub(in crate::group) fn advance_stop(&mut self, duties: Duties, now_us: u64) {
+        if let Some(stop) =
+            self.stop.as_mut().filter(|_| !duties.is_leader && !duties.has_proposals())
+        {
             stop.idle_since_us.get_or_insert(now_us);
         }
-
-        let must_ask =
-            duties.is_leader && !stop.has_asked_successor && status.successor().is_some();
-        stop.has_asked_successor |= must_ask;
-        must_ask
     }
 
     /// Whether the shutdown has nothing left to wait for, or has run out of time.
-    pub(super) fn may_close(&self, duties: Duties, status: &Status, now_us: u64) -> bool {
+    pub(in crate::group) fn may_close(&self, duties: Duties, status: &Status, now_us: u64) -> bool {
         let Some(stop) = &self.stop else { return false };
 
         // A leader waits for a successor, unless it has no peers. Any other member waits until it
@@ -164,7 +161,12 @@ impl Handover {
     ///
     /// It is next once the map no longer places it here, and either all planned replicas are voters
     /// or the group has more voters than planned.
-    pub(super) fn check_departure(&mut self, map: &ClusterMap, own: NodeId, replica: &RaftReplica) {
+    pub(in crate::group) fn check_departure(
+        &mut self,
+        map: &ClusterMap,
+        own: NodeId,
+        replica: &RaftReplica,
+    ) {
         let plan = map.groups.get(&self.group).filter(|plan| plan.placement_on(own).is_none());
         self.is_next_to_leave = plan.is_some_and(|plan| {
             let membership = replica.status().membership;
@@ -179,18 +181,18 @@ impl Handover {
                 || map.placements_on(own).next().is_none());
     }
 
-    pub(super) fn is_next_to_leave(&self) -> bool {
+    pub(in crate::group) fn is_next_to_leave(&self) -> bool {
         self.is_next_to_leave
     }
 
     /// Whether writes must be refused instead of being forwarded. The other nodes disconnect a
     /// removed node, so their outcome could stay unknown.
-    pub(super) fn refuses_forwarding(&self) -> bool {
+    pub(in crate::group) fn refuses_forwarding(&self) -> bool {
         self.is_node_leaving && !canary!("group/leaving-node-forwards")
     }
 
     /// Notes that this leader has told a peer to succeed it.
-    pub(super) fn note_transfer(&mut self, term: u64) {
+    pub(in crate::group) fn note_transfer(&mut self, term: u64) {
         self.transferred_in = term;
         self.has_led = false;
     }
@@ -201,12 +203,13 @@ impl Handover {
     /// A leader is often deposed because its connections have silently failed, which keepalives
     /// reveal only after seconds. Until then, the requests of its clients would get no answer from
     /// the new leader.
-    pub(super) fn check_link(
+    pub(in crate::group) fn check_link(
         &mut self,
         led_term: Option<u64>,
         follows: bool,
         now_us: u64,
     ) -> Option<LinkCheck> {
+        self.is_handing_over &= led_term.is_some();
         if let Some(term) = led_term {
             self.has_led = term != self.transferred_in;
         }
@@ -225,7 +228,7 @@ impl Handover {
 
     /// Returns whether the connection must be replaced after [`LinkCheck::Overdue`]. That happens
     /// at most once for each loss of the leadership, and only while proposals are waiting.
-    pub(super) fn decide_redial(&mut self, duties: Duties, status: &Status) -> bool {
+    pub(in crate::group) fn decide_redial(&mut self, duties: Duties, status: &Status) -> bool {
         // The connection is not to blame while this node is busy with its own disk.
         let must_redial = (duties.has_pending || duties.has_forwarded)
             && status.durable == status.last
@@ -237,12 +240,12 @@ impl Handover {
 
     /// Whether `token` belongs to a link check. The caller must check the other kinds of internal
     /// token first, because they are marked by higher bits and may have this one set too.
-    pub(super) fn owns(token: u64) -> bool {
+    pub(in crate::group) fn owns(token: u64) -> bool {
         token & LINK_CHECK_TOKEN != 0
     }
 
     /// Receives the result of a link check. One that an election has interrupted is repeated.
-    pub(super) fn finish_link_check(&mut self, token: u64, result: &Result<(), Refusal>) {
+    pub(in crate::group) fn finish_link_check(&mut self, token: u64, result: &Result<(), Refusal>) {
         if token == LINK_CHECK_TOKEN | self.link_checks && self.checked_at_us.take().is_some() {
             self.has_led &= result.as_ref().is_err_and(Refusal::is_due_to_election);
         }

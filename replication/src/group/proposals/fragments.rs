@@ -29,19 +29,19 @@ use strandline_engine::{
     ENTRY_HEADER_LEN, Engine, Entry, EntryHeader, Index, Join, discard_entry, fragment_entry,
 };
 
-use super::{NodeId, Proposal};
 use crate::RaftReplica;
+use crate::group::{NodeId, Proposal};
 
 /// The most fragments that are appended and not committed. A small write waits for at most these.
 const UNCOMMITTED_MAX: usize = 4;
 
 /// Proposers are told to keep waiting for at most this long while a large entry is appended,
 /// applied or flushed without visible progress. The limit lets them notice a hung disk.
-pub(super) const APPLY_US_MAX: u64 = 60_000_000;
+pub(in crate::group) const APPLY_US_MAX: u64 = 60_000_000;
 
 /// The origin of a proposal. Proposals from one source are logged in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Source {
+pub(in crate::group) enum Source {
     /// The rounds of this node's executor.
     Executor,
     /// A client of this node.
@@ -62,7 +62,7 @@ struct Waiting {
 
 /// The next step for the first waiting proposal.
 #[derive(Debug)]
-pub(super) enum Step {
+pub(in crate::group) enum Step {
     /// Append this entry, and call [`Fragmenter::appended`] or [`Fragmenter::give_up`].
     Append(Vec<u8>),
     /// All fragments are in the log. [Take the proposal](Fragmenter::finish) and append its
@@ -74,7 +74,7 @@ pub(super) enum Step {
 
 /// The proposals that a leader logs in fragments.
 #[derive(Debug)]
-pub(super) struct Fragmenter {
+pub(in crate::group) struct Fragmenter {
     fragment_len: usize,
     queue: VecDeque<Waiting>,
     /// For each large entry of the first proposal whose fragments have begun: its position in the
@@ -93,7 +93,7 @@ pub(super) struct Fragmenter {
 }
 
 impl Fragmenter {
-    pub(super) fn new(fragment_len: u32) -> Self {
+    pub(in crate::group) fn new(fragment_len: u32) -> Self {
         Self {
             fragment_len: fragment_len as usize,
             queue: VecDeque::new(),
@@ -107,49 +107,49 @@ impl Fragmenter {
     }
 
     /// The length of the longest entry that is appended whole.
-    pub(super) fn entry_len_max(&self) -> usize {
+    pub(in crate::group) fn entry_len_max(&self) -> usize {
         ENTRY_HEADER_LEN + 2 * self.fragment_len
     }
 
     /// Whether neither a proposal nor a discard entry waits to be appended.
-    pub(super) fn is_idle(&self) -> bool {
+    pub(in crate::group) fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.abandoned_in.is_none()
     }
 
     /// Whether the next entry to append discards the fragments of a proposal that was given up.
-    pub(super) fn is_discarding(&self) -> bool {
+    pub(in crate::group) fn is_discarding(&self) -> bool {
         self.abandoned_in.is_some()
     }
 
     /// Whether nothing could be appended for so long that the waiting proposals must be given up.
-    pub(super) fn is_stuck(&self, now_us: u64) -> bool {
+    pub(in crate::group) fn is_stuck(&self, now_us: u64) -> bool {
         self.waiting_since_us.is_some_and(|since| now_us >= since + APPLY_US_MAX)
     }
 
     /// Whether a proposal from `source` waits here.
-    pub(super) fn has_source(&self, source: Source) -> bool {
+    pub(in crate::group) fn has_source(&self, source: Source) -> bool {
         self.queue.iter().any(|waiting| waiting.source == source)
     }
 
     /// Whether a proposal with these entries must be [queued](Self::push) instead of appended.
-    pub(super) fn takes(&self, entries: &[Vec<u8>], source: Source) -> bool {
+    pub(in crate::group) fn takes(&self, entries: &[Vec<u8>], source: Source) -> bool {
         entries.iter().any(|entry| entry.len() > self.entry_len_max()) || self.has_source(source)
     }
 
     /// Returns upper bounds for the number and the bytes of the entries that the next step appends.
-    pub(super) fn next_size(&self) -> (usize, usize) {
+    pub(in crate::group) fn next_size(&self) -> (usize, usize) {
         let entries = self.queue.front().map_or(&[][..], |first| &first.proposal.entries);
         let whole = entries.iter().map(Vec::len).filter(|len| *len <= self.entry_len_max());
         (entries.len().max(1), self.entry_len_max() + whole.sum::<usize>())
     }
 
     /// The bytes of the waiting proposals.
-    pub(super) fn len(&self) -> usize {
+    pub(in crate::group) fn len(&self) -> usize {
         self.queue.iter().map(|waiting| waiting.len).sum()
     }
 
     /// Queues a proposal with valid entries, to be appended in `term`.
-    pub(super) fn push(&mut self, proposal: Proposal, source: Source, term: u64) {
+    pub(in crate::group) fn push(&mut self, proposal: Proposal, source: Source, term: u64) {
         let len = proposal.entries.iter().map(Vec::len).sum();
         self.queue.push_back(Waiting { proposal, source, term, len });
     }
@@ -157,7 +157,10 @@ impl Fragmenter {
     /// Removes the first proposal unless it is for `term`, the term in which this replica leads
     /// now. No discard entry is needed, because the first entry of a later term discards the
     /// fragments.
-    pub(super) fn take_outdated(&mut self, term: Option<u64>) -> Option<(Proposal, Source)> {
+    pub(in crate::group) fn take_outdated(
+        &mut self,
+        term: Option<u64>,
+    ) -> Option<(Proposal, Source)> {
         if self.abandoned_in != term {
             self.abandoned_in = None;
         }
@@ -173,7 +176,7 @@ impl Fragmenter {
     }
 
     /// Returns what to append next. `committed` is the commit index.
-    pub(super) fn next(&mut self, db: &Engine, committed: Index) -> Step {
+    pub(in crate::group) fn next(&mut self, db: &Engine, committed: Index) -> Step {
         // A discard deletes all stored fragments, so it must precede those of the next entry.
         if self.abandoned_in.is_some() {
             return Step::Append(discard_entry());
@@ -222,7 +225,7 @@ impl Fragmenter {
     }
 
     /// Notes that the entry of the last [`Step::Append`] is in the log at `index`.
-    pub(super) fn appended(&mut self, index: Index) {
+    pub(in crate::group) fn appended(&mut self, index: Index) {
         self.waiting_since_us = None;
         if self.abandoned_in.take().is_some() {
             return;
@@ -243,7 +246,7 @@ impl Fragmenter {
     }
 
     /// Removes the first proposal, because its next fragment was refused or has waited too long.
-    pub(super) fn give_up(&mut self) -> Option<(Proposal, Source)> {
+    pub(in crate::group) fn give_up(&mut self) -> Option<(Proposal, Source)> {
         let Waiting { proposal, source, term, .. } = self.queue.pop_front()?;
         if self.joins.drain(..).any(|(_, join)| join.count > 0) {
             self.abandon(term);
@@ -254,7 +257,7 @@ impl Fragmenter {
 
     /// Removes the first proposal after a [`Step::Finish`], with a `JOIN` for each large entry. Also
     /// returns whether it has fragments, which must be [abandoned](Self::abandon) if it is refused.
-    pub(super) fn finish(&mut self) -> (Proposal, Source, bool) {
+    pub(in crate::group) fn finish(&mut self) -> (Proposal, Source, bool) {
         assert!(self.abandoned_in.is_none(), "abandoned fragments are discarded before a `JOIN`");
 
         let Waiting { mut proposal, source, .. } =
@@ -271,13 +274,13 @@ impl Fragmenter {
     }
 
     /// Notes that the log has fragments of `term` that will never be joined.
-    pub(super) fn abandon(&mut self, term: u64) {
+    pub(in crate::group) fn abandon(&mut self, term: u64) {
         self.abandoned_in = Some(term);
     }
 
     /// Returns whether a large entry is making progress on this replica, which may be a follower.
     /// Writes then take longer, and their proposers should not give up. Call it on every tick.
-    pub(super) fn is_progressing(&mut self, replica: &RaftReplica, now_us: u64) -> bool {
+    pub(in crate::group) fn is_progressing(&mut self, replica: &RaftReplica, now_us: u64) -> bool {
         self.waiting_since_us =
             (!self.is_idle()).then_some(self.waiting_since_us.unwrap_or(now_us));
 

@@ -1,7 +1,7 @@
 //! Lets another node take over from a leader whose executor cannot run commands.
 //!
 //! This applies to an executor that has an [`ExecutorHealth`], as that of the library does. A
-//! *command* is a request that [triggers](super::Executor::trigger) the executor. Such an executor
+//! *command* is a request that [triggers](crate::group::Executor::trigger) the executor. Such an executor
 //! runs code of the user's program, which can be missing, outdated or hung on one node and fine on
 //! the others. A node in such a state is *impaired*.
 //!
@@ -39,9 +39,9 @@ use std::sync::{Arc, Mutex};
 
 use strandline_disk::canary;
 
-use super::execution::RunningRound;
-use super::proposals::lock;
-use super::{Effects, NodeId, PeerMessage, Refusal};
+use crate::group::execution::RunningRound;
+use crate::group::proposals::lock;
+use crate::group::{Effects, NodeId, PeerMessage, Refusal};
 use crate::{MemberRole, PeerStatus, ReplicaId, Role, Status};
 
 /// The bounds of the stall limit. The lower one leaves the writes behind a hung command half of the
@@ -72,7 +72,7 @@ const TRANSFER_ELECTIONS_MAX: u64 = 3;
 const FAILED_TRANSFER_PAUSE_US: u64 = 10_000_000;
 
 /// The most bytes of the reason for an impairment.
-pub(super) const REASON_LEN_MAX: usize = 512;
+pub(in crate::group) const REASON_LEN_MAX: usize = 512;
 
 /// Why a node cannot run commands, from the least to the most severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,7 +88,7 @@ pub enum Impairment {
 }
 
 impl Impairment {
-    pub(super) fn from_code(code: u8) -> Option<Self> {
+    pub(in crate::group) fn from_code(code: u8) -> Option<Self> {
         let all = [Self::Outdated, Self::StorageFault, Self::NoMachine, Self::Stalled];
         all.into_iter().find(|impairment| *impairment as u8 == code)
     }
@@ -203,7 +203,7 @@ impl ExecutorHealth {
 
 /// The member's side of an [`ExecutorHealth`]. It only decides, and the member acts.
 #[derive(Debug)]
-pub(super) struct Takeover {
+pub(in crate::group) struct Takeover {
     health: Arc<ExecutorHealth>,
     election_us: u64,
     /// The last sign of progress of the running round.
@@ -215,6 +215,8 @@ pub(super) struct Takeover {
     announced: Option<(Impairment, u64)>,
     /// When this node became the leader, while it leads.
     leads_since_us: Option<u64>,
+    /// The voter that should take over, as of the last tick.
+    successor: Option<ReplicaId>,
     /// The target and the start of the transfer that is in progress.
     transfer: Option<(ReplicaId, u64)>,
     /// The targets of failed transfers, and until when each is passed over.
@@ -231,7 +233,7 @@ struct Progress {
 }
 
 impl Takeover {
-    pub(super) fn new(health: Arc<ExecutorHealth>, election_us: u64) -> Self {
+    pub(in crate::group) fn new(health: Arc<ExecutorHealth>, election_us: u64) -> Self {
         Self {
             health,
             election_us,
@@ -241,18 +243,20 @@ impl Takeover {
             longest_pause_at_us: 0,
             announced: None,
             leads_since_us: None,
+            successor: None,
             transfer: None,
             passed_over: BTreeMap::new(),
             refusal: None,
         }
     }
 
-    pub(super) fn set_election_us(&mut self, election_us: u64) {
+    pub(in crate::group) fn set_election_us(&mut self, election_us: u64) {
         self.election_us = election_us;
     }
 
-    pub(super) fn role_changed(&mut self, role: Role, now_us: u64) {
+    pub(in crate::group) fn role_changed(&mut self, role: Role, now_us: u64) {
         self.leads_since_us = (role == Role::Leader).then_some(now_us);
+        self.successor = None;
         self.transfer = None;
 
         let mut records = lock(&self.health.records);
@@ -265,7 +269,7 @@ impl Takeover {
     }
 
     /// Takes a peer's announcement.
-    pub(super) fn receive(
+    pub(in crate::group) fn receive(
         &self,
         from: NodeId,
         (impairment, version): (Impairment, u32),
@@ -278,12 +282,12 @@ impl Takeover {
     }
 
     /// Forgets the impairment of a peer that has recovered, or whose process has probably ended.
-    pub(super) fn forget(&self, node: NodeId) {
+    pub(in crate::group) fn forget(&self, node: NodeId) {
         lock(&self.health.records).peers.remove(&node);
     }
 
     /// Returns the peers to which the leadership should not go merely because they are preferred.
-    pub(super) fn impaired_peers(&self) -> BTreeSet<NodeId> {
+    pub(in crate::group) fn impaired_peers(&self) -> BTreeSet<NodeId> {
         if canary!("group/impaired-node-preferred") {
             return BTreeSet::new();
         }
@@ -291,13 +295,13 @@ impl Takeover {
     }
 
     /// Returns why this leader must refuse a command, if it must.
-    pub(super) fn refusal(&self) -> Option<&Refusal> {
+    pub(in crate::group) fn refusal(&self) -> Option<&Refusal> {
         self.refusal.as_ref()
     }
 
     /// Follows the running round at each tick, and returns whether it has stalled. `has_successor`
     /// is asked only when that decides it.
-    pub(super) fn has_stalled(
+    pub(in crate::group) fn has_stalled(
         &mut self,
         round: Option<RunningRound>,
         now_us: u64,
@@ -319,7 +323,7 @@ impl Takeover {
     }
 
     /// Returns whether the running round may be hung, even if it has not reached its limit.
-    pub(super) fn is_suspect(&self, now_us: u64) -> bool {
+    pub(in crate::group) fn is_suspect(&self, now_us: u64) -> bool {
         self.pause_us(now_us) >= STALL_US_MIN
     }
 
@@ -357,7 +361,7 @@ impl Takeover {
 
     /// Returns whether a node could take over if the executor of this one stalled. A node that no
     /// longer leads has been taken over already.
-    pub(super) fn has_successor(
+    pub(in crate::group) fn has_successor(
         &self,
         status: &Status,
         is_wanted: impl Fn(ReplicaId) -> bool,
@@ -369,13 +373,14 @@ impl Takeover {
 
     /// Updates the records at each tick, and returns whether this node is impaired or has just
     /// recovered. If so, the member must call [`give_way`](Self::give_way).
-    pub(super) fn tick(&mut self, is_stalled: bool, now_us: u64) -> bool {
+    pub(in crate::group) fn tick(&mut self, is_stalled: bool, now_us: u64) -> bool {
         let mut records = lock(&self.health.records);
         records.is_stalled = is_stalled;
         records.expire(now_us);
         self.passed_over.retain(|_, until_us| now_us < *until_us);
 
         self.refusal = None;
+        self.successor = None;
         let is_impaired = records.own().is_some();
         if !is_impaired {
             self.transfer = None;
@@ -383,27 +388,27 @@ impl Takeover {
         is_impaired || self.announced.is_some()
     }
 
-    /// Announces this node's impairment, and returns the replica to which it must now transfer its
-    /// leadership. `is_wanted` tells whether the cluster map lets a replica stay in the group.
-    pub(super) fn give_way(
+    /// Announces this node's impairment, and finds the replica that should take over from it.
+    /// `is_wanted` tells whether the cluster map lets a replica stay in the group.
+    pub(in crate::group) fn give_way(
         &mut self,
         status: &Status,
         is_wanted: impl Fn(ReplicaId) -> bool,
         now_us: u64,
         effects: &mut Effects,
-    ) -> Option<ReplicaId> {
+    ) {
         let health = Arc::clone(&self.health);
         let mut records = lock(&health.records);
         let Some((impairment, reason)) = records.own() else {
             // A leader that still took this node for impaired would fail commands needlessly.
             self.announced = None;
-            tell_members(status, &PeerMessage::Recovered, effects);
-            return None;
+            effects.tell_members(status, &PeerMessage::Recovered);
+            return;
         };
 
         // The announcement precedes the transfer, so that the successor does not hand back.
         self.announce((impairment, records.version), reason, status, now_us, effects);
-        let leads_since_us = self.leads_since_us?;
+        let Some(leads_since_us) = self.leads_since_us else { return };
 
         let has_failed = |(_, since_us): &mut (ReplicaId, u64)| {
             now_us >= *since_us + TRANSFER_ELECTIONS_MAX * self.election_us
@@ -424,8 +429,12 @@ impl Takeover {
             Some(_) => Some(Refusal::NoLeader),
             None => (impairment == Impairment::Stalled).then_some(Refusal::ExecutorStalled),
         };
+        self.successor = best.filter(|peer| peer.is_active).map(|peer| peer.id);
+    }
 
-        let target = best.filter(|peer| peer.is_active && self.transfer.is_none())?.id;
+    /// Returns the replica to which this impaired leader must now hand over.
+    pub(super) fn take_due_transfer(&mut self, now_us: u64) -> Option<ReplicaId> {
+        let target = self.successor.filter(|_| self.transfer.is_none())?;
         self.transfer = Some((target, now_us));
         Some(target)
     }
@@ -470,13 +479,6 @@ impl Takeover {
         }
         self.announced = Some((impairment, now_us));
         let message = PeerMessage::Impaired { impairment, version, reason: reason.to_owned() };
-        tell_members(status, &message, effects);
-    }
-}
-
-fn tell_members(status: &Status, message: &PeerMessage, effects: &mut Effects) {
-    let members = status.membership.members.iter().map(|member| NodeId::hosting(member.id));
-    for node in members.filter(|node| *node != NodeId::hosting(status.id)) {
-        effects.messages.push((node, message.clone()));
+        effects.tell_members(status, &message);
     }
 }

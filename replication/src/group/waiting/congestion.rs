@@ -1,12 +1,11 @@
 //! Detects that the writes of a group are waiting for a saturated connection to a peer.
 //!
 //! Such a write is slow but not lost, so its proposer should wait instead of timing out. The
-//! group's driver calls `Congestion::check` on each tick, and extends the timeouts with a `Busy`
-//! message for each peer in the result. While the replica has uncommitted or forwarded writes, the
-//! check does this:
+//! driver reports its send queues before each tick. While the replica has uncommitted or forwarded
+//! writes, the check does this:
 //!
 //! 1. It takes a *sample*, which records the current end of the send queue to each peer.
-//! 2. If frames before such an end are still queued after `FULL_AFTER`, the link is *full*. It does
+//! 2. If frames before such an end are still queued after 100 ms, the link is *full*. It does
 //!    not matter to which group those frames belong.
 //! 3. When all those frames have been sent, it takes a new sample, but only if the group's log has
 //!    advanced. Otherwise the traffic of other groups could keep extending the timeout of a write
@@ -15,30 +14,48 @@
 //! A dead peer does not count as a full link for long, because its queue is dropped when its
 //! connection closes.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
 
-use strandline_replication::group::NodeId;
-use strandline_replication::{Index, PeerState, PeerStatus, Role, Status, Term};
+use super::SLOW_AFTER_US;
+use crate::group::NodeId;
+use crate::{Index, PeerState, PeerStatus, Role, Status, Term};
 
-use crate::platform::clock::Instant;
-use crate::transport::Peers;
+/// The data that waits to be sent to a peer. The driver chooses the unit, such as bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SendQueue {
+    /// How much has left the queue so far. It may wrap around.
+    pub position: usize,
+    /// How much is still queued or being sent.
+    pub len: usize,
+}
 
-/// A link counts as full once a frame has been queued for this long.
-const FULL_AFTER: Duration = Duration::from_millis(100);
+impl SendQueue {
+    /// The position after the last queued frame.
+    pub fn end(self) -> usize {
+        self.position.wrapping_add(self.len)
+    }
+
+    /// Whether any frame before the position `end` is still queued or being sent.
+    pub fn is_sending(self, end: usize) -> bool {
+        // This is `position < end <= position + len`, in wrapping arithmetic.
+        (1..=self.len).contains(&end.wrapping_sub(self.position))
+    }
+}
 
 /// Watches the links of one replica.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct Congestion(Option<Sample>);
 
 /// The state of the replica and of its send queues at one time.
+#[derive(Debug)]
 struct Sample {
-    taken_at: Instant,
+    taken_us: u64,
     term: Term,
     committed: Index,
     last: Index,
     /// See [`lag_behind_commit`].
     lag: u64,
-    /// For each peer, the position at which its send queue ended. See `Peers::queue_end`.
+    /// For each peer, the position at which its send queue ended.
     ends: Vec<(NodeId, usize)>,
 }
 
@@ -50,7 +67,8 @@ impl Congestion {
         &mut self,
         status: &Status,
         has_forwarded: bool,
-        peers: &Peers,
+        queues: &BTreeMap<NodeId, SendQueue>,
+        now_us: u64,
     ) -> Vec<NodeId> {
         let is_pending = has_forwarded || status.committed < status.last;
         let Some(leader) = status.leader.filter(|_| is_pending) else {
@@ -59,12 +77,13 @@ impl Congestion {
         };
 
         let is_leader = status.role == Role::Leader;
+        let queue = |node| queues.get(&node).copied().unwrap_or_default();
         if let Some(sample) = self.0.as_ref().filter(|sample| sample.term == status.term) {
             // If a leader has committed everything that was in its log at the last sample, its
             // quorum does not need the slow peer, and that link delays no write.
             let is_waiting = !(is_leader && status.committed >= sample.last)
-                && sample.ends.iter().any(|(node, end)| peers.is_sending(*node, *end));
-            if is_waiting && sample.taken_at.elapsed() >= FULL_AFTER {
+                && sample.ends.iter().any(|(node, end)| queue(*node).is_sending(*end));
+            if is_waiting && now_us >= sample.taken_us + SLOW_AFTER_US {
                 return sample.ends.iter().map(|(node, _)| *node).collect();
             }
 
@@ -82,10 +101,10 @@ impl Congestion {
         }
 
         let others = status.peers.iter().map(|peer| peer.id).chain((!is_leader).then_some(leader));
-        let ends = others.map(NodeId::hosting).map(|node| (node, peers.queue_end(node))).collect();
+        let ends = others.map(NodeId::hosting).map(|node| (node, queue(node).end())).collect();
         let Status { term, committed, last, .. } = *status;
         let lag = lag_behind_commit(status);
-        self.0 = Some(Sample { taken_at: Instant::now(), term, committed, last, lag, ends });
+        self.0 = Some(Sample { taken_us: now_us, term, committed, last, lag, ends });
         Vec::new()
     }
 }

@@ -62,6 +62,10 @@
 //!
 //! This module has no threads and reads no clock. A driver calls [`Execution::run`], on any thread.
 
+pub(super) mod broadcasts;
+pub(super) mod machine;
+pub(super) mod round;
+
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -69,8 +73,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use strandline_disk::canary;
 use strandline_engine::{Engine, Index, Result, View};
 
+use self::round::ForwardedReply;
 use super::proposals::lock;
-use super::round::{self, ForwardedReply};
 use super::{
     Completion, CompletionSink, ExecutorHealth, Failure, GroupTime, LogId, NodeId, Now,
     PeerMessage, Proposal, Refusal, ReplyBuffer, Tag, Waiter,
@@ -84,7 +88,7 @@ const HELD_LEN_MAX: usize = 64 << 20;
 
 /// The executor counts as busy once a round has run for this many microseconds. While it is busy,
 /// proposers are told to keep waiting instead of timing out.
-const BUSY_AFTER_US: u64 = 100_000;
+const BUSY_AFTER_US: u64 = super::waiting::SLOW_AFTER_US;
 
 /// Queued proposals are refused once a round has run for this many microseconds. It is the default
 /// of `busy-reply-threshold` in Redis.
@@ -892,14 +896,20 @@ impl Execution {
     /// Refuses the queued proposals if the current round has run for too long. That calls their
     /// sinks, so the caller must hold no lock that those need.
     pub fn refuse_if_stuck(&self, now_us: u64) {
-        let mut pipeline = lock(&self.pipeline);
-        if pipeline.running_since_us().is_some_and(|since| now_us >= since + REFUSE_AFTER_US) {
-            let stays = |queued: &Queued| self.is_patient(&queued.proposal);
-            let (kept, refused) = std::mem::take(&mut pipeline.queue).into_iter().partition(stays);
-            pipeline.queue = kept;
-            drop(pipeline);
-            refuse(refused, &Refusal::Busy);
+        let since_us = lock(&self.pipeline).running_since_us();
+        if since_us.is_some_and(|since_us| now_us >= since_us + REFUSE_AFTER_US) {
+            self.refuse_queued(&Refusal::Busy);
         }
+    }
+
+    /// Refuses the proposals that no round has taken yet, unless they are patient.
+    pub(super) fn refuse_queued(&self, refusal: &Refusal) {
+        let mut pipeline = lock(&self.pipeline);
+        let stays = |queued: &Queued| self.is_patient(&queued.proposal);
+        let (kept, refused) = std::mem::take(&mut pipeline.queue).into_iter().partition(stays);
+        pipeline.queue = kept;
+        drop(pipeline);
+        refuse(refused, refusal);
     }
 
     /// Whether all requests of a proposal pass [`Executor::patience_check`].
@@ -978,8 +988,7 @@ impl Execution {
                 // It goes first, so that it is sent before the replies of its round.
                 round.answers.insert(0, self.broadcast(round.serial, bytes));
             }
-            let is_short_of_space = self.is_quorum_full.load(Ordering::Relaxed)
-                || db.reserve().is_some_and(|reserve| reserve.is_low());
+            let is_short_of_space = self.is_quorum_full.load(Ordering::Relaxed) || is_disk_low(db);
             round.entries = executed
                 .map(|()| end_round(&mut **executor, &round.answers, time_ms, is_short_of_space));
         }
@@ -1447,6 +1456,12 @@ fn complete(released: Released) {
             answer.complete(&outcome);
         }
     }
+}
+
+/// A brief round runs on a connection's thread, which must not wait for the reserve's ballast.
+fn is_disk_low(db: &Engine) -> bool {
+    let _keeps_time = strandline_disk::blocking::forbid();
+    db.reserve().is_some_and(|reserve| reserve.is_low())
 }
 
 #[cfg(test)]

@@ -27,8 +27,8 @@ use std::collections::BTreeMap;
 
 use strandline_disk::canary;
 
-use super::{Effects, Execution, NodeId, NodeList, PeerMessage};
 use crate::ReplicaId;
+use crate::group::{Effects, Execution, NodeId, NodeList, PeerMessage};
 
 /// The interval at which the last numbers are repeated.
 const COUNT_INTERVAL_US: u64 = 200_000;
@@ -52,7 +52,7 @@ struct Sent {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Broadcasts {
+pub(in crate::group) struct Broadcasts {
     sent: BTreeMap<NodeId, Sent>,
     /// The last number from each peer.
     received: BTreeMap<NodeId, u64>,
@@ -69,7 +69,7 @@ impl Broadcasts {
     /// Overwrites the `serial` of a broadcast with the next number of the series for `replica`.
     /// Until then that field holds the number of the executor's round, which cannot reveal a loss,
     /// because not every round has a broadcast.
-    pub(super) fn number(&mut self, replica: ReplicaId, message: &mut PeerMessage) {
+    pub(in crate::group) fn number(&mut self, replica: ReplicaId, message: &mut PeerMessage) {
         if let PeerMessage::Broadcast { term, serial, .. } = message {
             let to = NodeId::hosting(replica);
             let restarts = canary!("group/broadcast-numbers-restart-in-new-term");
@@ -84,7 +84,7 @@ impl Broadcasts {
     }
 
     /// Handles a peer's broadcast or count on the replica `own`.
-    pub(super) fn receive(
+    pub(in crate::group) fn receive(
         &mut self,
         own: ReplicaId,
         from: NodeId,
@@ -101,7 +101,7 @@ impl Broadcasts {
 
     /// Passes the last broadcast to the listener, once the driver has handled any loss before it. A
     /// subscriber that has missed a message must get no later one.
-    pub(super) fn deliver(&mut self, execution: Option<&Execution>, effects: &Effects) {
+    pub(in crate::group) fn deliver(&mut self, execution: Option<&Execution>, effects: &Effects) {
         if !effects.has_missed_broadcast
             && let Some((term, serial, bytes)) = self.deferred.take()
             && let Some(execution) = execution
@@ -136,7 +136,7 @@ impl Broadcasts {
     }
 
     /// Repeats the last numbers, if that is due. `term` is this replica's.
-    pub(super) fn tick(
+    pub(in crate::group) fn tick(
         &mut self,
         term: u64,
         nodes: &NodeList,
@@ -158,7 +158,11 @@ impl Broadcasts {
     }
 
     /// Repeats the last numbers now.
-    pub(super) fn repeat(&self, is_member: impl Fn(ReplicaId) -> bool, effects: &mut Effects) {
+    pub(in crate::group) fn repeat(
+        &self,
+        is_member: impl Fn(ReplicaId) -> bool,
+        effects: &mut Effects,
+    ) {
         for (&to, &Sent { recipient, term, number }) in &self.sent {
             if is_member(recipient) {
                 effects.messages.push((to, PeerMessage::BroadcastCount { term, count: number }));

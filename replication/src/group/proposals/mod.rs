@@ -23,6 +23,11 @@
 //!
 //! A proposal must be registered before its entries can be applied.
 
+pub(super) mod forwarding;
+pub(super) mod fragments;
+pub(super) mod reply_cache;
+pub(super) mod sessions;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -32,7 +37,7 @@ use strandline_disk::canary;
 pub(super) use strandline_disk::sync::lock;
 use strandline_engine::{EntryHeader, Index};
 
-use super::round::ForwardedReply;
+use super::execution::round::ForwardedReply;
 use super::{LogId, NodeId, Refusal, ReplyBuffer};
 
 /// Entries to be appended consecutively, and the proposer that waits for their replies.

@@ -1,0 +1,89 @@
+//! Checks that a thread which keeps time never waits for a disk.
+//!
+//! Any call of a file system can block for seconds, including an unsynced write, a creation and a
+//! rename, because each may wait for the journal. A thread that sends heartbeats or counts down
+//! timeouts therefore runs inside [`forbid`]. Both disks call [`assert_allowed`] before each
+//! operation, and so does code that takes a lock which is held during one. A test that reaches such
+//! a call on the wrong thread then panics, however fast its disk is.
+//!
+//! ```
+//! use strandline_disk::blocking;
+//!
+//! let keeps_time = blocking::forbid();
+//! assert!(!blocking::is_allowed());
+//! drop(keeps_time);
+//! assert!(blocking::is_allowed());
+//! ```
+
+use std::cell::Cell;
+use std::marker::PhantomData;
+
+use crate::canary;
+
+thread_local! {
+    static IS_ALLOWED: Cell<bool> = const { Cell::new(true) };
+}
+
+/// Restores the thread's earlier rule when it is dropped.
+#[derive(Debug)]
+#[must_use = "the rule ends when the scope is dropped"]
+pub struct Scope {
+    was_allowed: bool,
+    /// The rule belongs to one thread, so the scope must not move to another.
+    _not_send: PhantomData<*const ()>,
+}
+
+impl Drop for Scope {
+    fn drop(&mut self) {
+        IS_ALLOWED.set(self.was_allowed);
+    }
+}
+
+/// Declares that this thread keeps time, and must not wait for a disk.
+pub fn forbid() -> Scope {
+    Scope { was_allowed: IS_ALLOWED.replace(false), _not_send: PhantomData }
+}
+
+/// Suspends [`forbid`], for a simulation that does the work of another thread on this one.
+pub fn allow() -> Scope {
+    Scope { was_allowed: IS_ALLOWED.replace(true), _not_send: PhantomData }
+}
+
+/// Returns whether this thread may wait for a disk.
+pub fn is_allowed() -> bool {
+    IS_ALLOWED.get()
+}
+
+/// Precedes an `operation` that may wait for a disk.
+///
+/// # Panics
+///
+/// Inside [`forbid`], in a build with debug assertions or with the feature `canary`.
+#[track_caller]
+pub fn assert_allowed(operation: &str) {
+    assert!(
+        !canary::COMPILED || is_allowed(),
+        "a thread that keeps time would wait for the disk: {operation}"
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::{Disk, SimulatedDisk};
+
+    #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic(expected = "would wait for the disk: stat")]
+    fn an_operation_on_a_thread_that_keeps_time_panics() {
+        let disk = SimulatedDisk::new(1);
+        let _keeps_time = forbid();
+        {
+            let _stands_in = allow();
+            disk.create_dir_all(Path::new("/db")).unwrap();
+        }
+        let _ = disk.exists(Path::new("/db"));
+    }
+}

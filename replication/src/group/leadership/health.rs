@@ -1,0 +1,160 @@
+//! Gives the reasons for which an unhealthy leader hands over: a stalled, full or failing disk, low
+//! memory, a stuck executor, and a node whose failure detector has no connection, so that the others
+//! consider it dead.
+//!
+//! A leader with a stalled disk hands over only to a voter whose disk is clearly faster. Among disks
+//! that are all slow some follower is often ahead, but an election would only add more slow syncs.
+//! The leader knows a peer's speed from its lag, and from the waits that the peer reports.
+//!
+//! The successor may be unhealthy too, so transfers are spaced out. A leader that cannot run at all
+//! is replaced by an ordinary election.
+
+use std::collections::BTreeMap;
+
+use strandline_disk::canary;
+use strandline_wal::Space;
+
+use super::{Facts, Reason};
+use crate::group::{GroupConfig, NodeId};
+use crate::{HUNG_AFTER_US, PeerStatus, ReplicaId};
+
+/// The least time between two transfers.
+const TRANSFER_INTERVAL_US: u64 = 5_000_000;
+
+/// A leader hands over once its node has been unheard for `UNHEARD_STALLS * disk_stall_max`, which
+/// is 4 s by default. It cannot tell whether the successor is better off, so it waits that long.
+const UNHEARD_STALLS: u64 = 4;
+
+/// An entry may take this many times as long on one disk as on another that is just as slow. It may
+/// have had to wait for an earlier sync, and for the start of a new segment.
+const WAIT_RATIO_MAX: u64 = 5;
+
+/// A peer's wait is remembered for this many times its length, and at most for `MEMORY_US_MAX`.
+const MEMORY_RATIO: u64 = 10;
+const MEMORY_US_MAX: u64 = 30_000_000;
+
+#[derive(Debug)]
+pub(in crate::group) struct Health {
+    tick_us: u64,
+    disk_stall_us_max: u64,
+    memory_free_min: u64,
+    /// The longest recent wait of each peer for its disk, and until when it is remembered.
+    peer_waits: BTreeMap<NodeId, (u64, u64)>,
+    /// Since when this leader's node has been unheard.
+    unheard_since_us: Option<u64>,
+    /// Whether a proposal or an ingestion has lacked space since the last tick, and before it.
+    lacks_space: bool,
+    lacked_space: bool,
+    last_transfer_us: Option<u64>,
+}
+
+impl Health {
+    pub(super) fn new(config: &GroupConfig) -> Self {
+        Self {
+            tick_us: config.tick_us,
+            disk_stall_us_max: config.disk_stall_us_max,
+            memory_free_min: config.memory_free_min,
+            peer_waits: BTreeMap::new(),
+            unheard_since_us: None,
+            lacks_space: false,
+            lacked_space: false,
+            last_transfer_us: None,
+        }
+    }
+
+    pub(in crate::group) fn note_disk_full(&mut self) {
+        self.lacks_space = true;
+    }
+
+    /// Notes that a peer has been waiting for its disk for `waited_us`.
+    pub(in crate::group) fn note_slow_disk(&mut self, peer: NodeId, waited_us: u64, now_us: u64) {
+        self.peer_waits.retain(|_, (_, until_us)| now_us < *until_us);
+        let until_us = now_us + waited_us.saturating_mul(MEMORY_RATIO).min(MEMORY_US_MAX);
+        let known = self.peer_waits.entry(peer).or_default();
+        if waited_us >= known.0 {
+            *known = (waited_us, until_us);
+        }
+    }
+
+    /// Follows the facts that have a duration. `is_unheard` applies only to a leader.
+    pub(in crate::group) fn tick(&mut self, is_unheard: bool, now_us: u64) {
+        self.unheard_since_us = is_unheard.then(|| self.unheard_since_us.unwrap_or(now_us));
+        self.lacked_space = std::mem::take(&mut self.lacks_space);
+    }
+
+    /// Whether a peer's disk has lately been so slow that the peer might soon hand over again.
+    pub(super) fn is_slow(&self, peer: NodeId, now_us: u64) -> bool {
+        self.is_long(self.wait_of(peer, now_us).saturating_mul(2))
+    }
+
+    /// The time that a peer may need to catch up and to save its vote, as far as its disk is slow.
+    pub(super) fn election_us_of(&self, peer: NodeId, now_us: u64) -> u64 {
+        self.wait_of(peer, now_us).min(HUNG_AFTER_US) * WAIT_RATIO_MAX
+    }
+
+    /// Returns the transfer for the most serious problem that another node could solve.
+    pub(super) fn take_due_transfer(
+        &mut self,
+        facts: &Facts<'_>,
+        successor: Option<ReplicaId>,
+        now_us: u64,
+    ) -> Option<(ReplicaId, Reason)> {
+        if self.last_transfer_us.is_some_and(|at_us| now_us < at_us + TRANSFER_INTERVAL_US) {
+            return None;
+        }
+
+        let transfer = self.problems(facts, now_us).find_map(|reason| {
+            let to = match reason {
+                Reason::DiskStalled => {
+                    facts.status.successor_among(|peer| self.is_faster(peer, facts, now_us))?.id
+                }
+                // Without a quorum that has space, the next leader would refuse the same writes.
+                Reason::DiskFull if facts.status.is_quorum_full => return None,
+                _ => successor?,
+            };
+            Some((to, reason))
+        })?;
+
+        self.last_transfer_us = Some(now_us);
+        Some(transfer)
+    }
+
+    /// The present problems of this leader, the most serious first.
+    fn problems(&self, facts: &Facts<'_>, now_us: u64) -> impl Iterator<Item = Reason> + use<> {
+        let Facts { log, node, .. } = facts;
+        let unheard_us = now_us.saturating_sub(self.unheard_since_us.unwrap_or(now_us));
+        let is_full = self.lacked_space || log.is_full || log.space == Space::Full;
+
+        let problems = [
+            (Reason::DiskFull, is_full),
+            // The log notices a failing disk while it preallocates, even if nothing is written.
+            (Reason::DiskFailing, !is_full && (log.is_failing || log.space == Space::Poisoned)),
+            // A full log makes its entries wait too, but its disk is not slow.
+            (Reason::DiskStalled, !is_full && self.is_long(facts.disk.waited_us)),
+            (Reason::Unheard, self.is_long(unheard_us / UNHEARD_STALLS)),
+            (Reason::LowMemory, node.free_memory.is_some_and(|free| free < self.memory_free_min)),
+            (Reason::ExecutorStuck, facts.is_executor_stuck),
+        ];
+        problems.into_iter().filter_map(|(reason, is_present)| is_present.then_some(reason))
+    }
+
+    /// Whether a peer's disk is ahead of this leader's, and clearly faster. Any disk that is ahead
+    /// is faster than one that is hung.
+    fn is_faster(&self, peer: &PeerStatus, facts: &Facts<'_>, now_us: u64) -> bool {
+        let is_ahead = peer.matched > facts.status.durable || peer.matched == facts.status.last;
+        let reported_us = self.wait_of(NodeId::hosting(peer.id), now_us);
+        let latency_us = reported_us.max(peer.lag_ticks * self.tick_us);
+        let is_clear = latency_us.saturating_mul(WAIT_RATIO_MAX) <= facts.disk.waited_us
+            || canary!("group/equally-slow-node-takes-over");
+        is_ahead && (is_clear || facts.disk.is_hung())
+    }
+
+    fn wait_of(&self, peer: NodeId, now_us: u64) -> u64 {
+        let recent = self.peer_waits.get(&peer).filter(|(_, until_us)| now_us < *until_us);
+        recent.map_or(0, |(waited_us, _)| *waited_us)
+    }
+
+    fn is_long(&self, time_us: u64) -> bool {
+        self.disk_stall_us_max > 0 && time_us > self.disk_stall_us_max
+    }
+}

@@ -1,0 +1,255 @@
+//! Decides how long a request waits.
+//!
+//! A request times out once it has had no outcome for its timeout, *counted from the last delay*. A
+//! delay is a known reason why requests are slow although the group makes progress. Drivers only
+//! report facts. [`Waiting::tick`] finds the delays, and [`Delays::since`] is the one function that
+//! tells a proposer how much of its time they excuse.
+//!
+//! | [`Delay`] | It is noted while | On which nodes | Module |
+//! |---|---|---|---|
+//! | `Busy` | the executor runs a long round, or a slow entry is installed | all | `execution` |
+//! | `Busy` | a large entry or an ingestion makes progress | all, or only a follower | `fragments` |
+//! | `Busy` | a large proposal or reply is in transit, or a reply is behind bulk data | its follower | `forwarding` |
+//! | `Busy` | a send queue that the write needs is full | both ends | `congestion` |
+//! | `Congested` | heartbeats are queued behind data that is arriving | both ends | |
+//! | `SlowDisk` | an entry or a vote waits for a member's disk | all | `stage` |
+//! | `Backlog` | an entry waits for its commit, or the leader holds writes back | that node | `stage` |
+//!
+//! | Limit | Value | Meaning |
+//! |---|--:|---|
+//! | `SLOW_AFTER_US` | 100 ms | A shorter wait is no delay. |
+//! | [`HUNG_AFTER_US`](crate::HUNG_AFTER_US) | 5 s | A wait without any progress is no longer a delay. |
+//! | [`DELAYED_US_MAX`] | 30 s | Only `Busy` still excuses an older request. Its causes have their own limits. |
+//!
+//! A partition looks like a `Backlog` until the leader is lost. That delay is then withdrawn, because
+//! another node may be able to serve the clients.
+//!
+//! A write that times out has an unknown outcome. Before that happens, the leader therefore refuses
+//! the writes that it has not logged yet.
+
+mod congestion;
+mod stage;
+
+use std::sync::Mutex;
+
+use strandline_disk::canary;
+use strandline_disk::sync::lock;
+
+use self::congestion::Congestion;
+pub use self::congestion::SendQueue;
+use self::stage::Stage;
+pub(super) use self::stage::{Position, Wait};
+use super::proposals::fragments::APPLY_US_MAX;
+use super::{Effects, NodeFacts, NodeId, PeerMessage};
+use crate::{HUNG_AFTER_US, RaftReplica, Role};
+
+/// Work that has waited for this many microseconds is delayed.
+pub(super) const SLOW_AFTER_US: u64 = 100_000;
+
+/// A full link or slow disks excuse a request only until it has waited for this many microseconds.
+/// Other traffic could otherwise keep it waiting for ever.
+pub const DELAYED_US_MAX: u64 = 30_000_000;
+
+/// A delay counts as continuing for this long, which outlasts a retransmission by TCP.
+pub(super) const REPORT_US: u64 = 300_000;
+
+/// A reason why requests are slow although their group makes progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Delay {
+    /// Slow work is in progress, such as a script or a large write.
+    Busy,
+    /// A link to the leader or to a follower is saturated.
+    Congested,
+    /// The disk of a member is slow.
+    SlowDisk,
+    /// Writes are waiting for the other members, for any reason.
+    Backlog,
+}
+
+impl Delay {
+    /// Every kind of delay.
+    pub const ALL: [Delay; 4] = [Self::Busy, Self::Congested, Self::SlowDisk, Self::Backlog];
+}
+
+/// The delays of one replica, which its member shares with the proposers.
+#[derive(Debug, Default)]
+pub(super) struct Delays(Mutex<Records>);
+
+#[derive(Debug, Default)]
+struct Records {
+    /// When each kind of delay was last noted, on the steady clock.
+    noted_us: [Option<u64>; Delay::ALL.len()],
+    disk: Stage,
+}
+
+impl Delays {
+    pub(super) fn note(&self, delay: Delay, at_us: u64) {
+        let noted_us = &mut lock(&self.0).noted_us[delay as usize];
+        *noted_us = Some(at_us).max(*noted_us);
+    }
+
+    /// Takes the state of this node's disk, and returns the wait for it.
+    pub(super) fn observe_disk(&self, position: Position, now_us: u64) -> Wait {
+        let wait = lock(&self.0).disk.observe(position, now_us);
+        if wait.is_slow() {
+            self.note(Delay::SlowDisk, now_us);
+        }
+        wait
+    }
+
+    /// Returns the time since the last of `delays` that excuses a request of the age `waited_us`.
+    pub(super) fn since(&self, delays: &[Delay], waited_us: u64, now_us: u64) -> Option<u64> {
+        let records = lock(&self.0);
+        let excuses = |delay: &&Delay| **delay == Delay::Busy || waited_us < DELAYED_US_MAX;
+        let noted =
+            delays.iter().filter(excuses).filter_map(|delay| records.noted_us[*delay as usize]);
+        noted.max().map(|at_us| now_us.saturating_sub(at_us))
+    }
+}
+
+/// What the member knows at a tick.
+pub(super) struct Facts<'a> {
+    pub(super) replica: &'a RaftReplica,
+    pub(super) node: &'a NodeFacts,
+    /// Whether the executor runs a long round, or a slow entry is being installed.
+    pub(super) is_executing: bool,
+    /// Whether the fragments of a large entry are being logged or applied.
+    pub(super) is_fragmenting: bool,
+    /// Whether a forwarded proposal has no outcome yet, and whether it or its reply is in transit.
+    pub(super) has_forwarded: bool,
+    pub(super) is_in_transit: bool,
+    /// Whether this leader has writes that it cannot append yet.
+    pub(super) has_held: bool,
+}
+
+/// What the member must do after a tick.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Verdict {
+    /// Keep the forwarded proposals from expiring.
+    pub(super) postpones_forwards: bool,
+    /// Refuse the writes that are not in the log, because their timeouts have begun to run.
+    pub(super) refuses_unlogged: bool,
+}
+
+/// Finds the delays of one replica.
+#[derive(Debug, Default)]
+pub(super) struct Waiting {
+    congestion: Congestion,
+    commit: Stage,
+    disk: Wait,
+    /// When the peers were last told that this node's disk is slow.
+    announced_us: Option<u64>,
+    /// Since when this leader has held writes back without appending any, and its last entry then.
+    held: Option<(u64, u64)>,
+    /// The progress of the ingestion that is being applied, and when it last changed.
+    ingestion: (Option<u64>, u64),
+}
+
+impl Waiting {
+    /// The wait for this node's disk, as of the last tick.
+    pub(super) fn disk(&self) -> Wait {
+        self.disk
+    }
+
+    /// Notes the present delays, and tells the peers of those that they cannot see.
+    pub(super) fn tick(
+        &mut self,
+        facts: &Facts<'_>,
+        delays: &Delays,
+        now_us: u64,
+        effects: &mut Effects,
+    ) -> Verdict {
+        let is_busy = self.find_slow_work(facts, now_us, effects);
+        if is_busy {
+            delays.note(Delay::Busy, now_us);
+        }
+        self.watch_disk(facts.replica, delays, now_us, effects);
+        let (commit, held_us) = self.watch_backlog(facts, delays, now_us);
+
+        let is_overdue = self.disk.is_hung() || commit.is_hung() || held_us >= HUNG_AFTER_US;
+        let is_excused = || {
+            let since_us = delays.since(&Delay::ALL, held_us + HUNG_AFTER_US, now_us);
+            facts.is_executing || since_us.is_some_and(|since_us| since_us < REPORT_US)
+        };
+        Verdict {
+            postpones_forwards: is_busy,
+            refuses_unlogged: is_overdue && !is_excused() && !canary!("group/held-write-unknown"),
+        }
+    }
+
+    /// The rules for `Delay::Busy`. Returns whether this node's proposers must wait.
+    fn find_slow_work(&mut self, facts: &Facts<'_>, now_us: u64, effects: &mut Effects) -> bool {
+        let replica = facts.replica;
+        let progress = replica.engine().ingestion_progress();
+        if progress != self.ingestion.0 {
+            self.ingestion = (progress, now_us);
+        }
+        let is_ingesting = progress.is_some() && now_us < self.ingestion.1 + APPLY_US_MAX;
+        let has_slow_entry = is_ingesting || facts.is_fragmenting;
+
+        // An idle group has nothing to report, and should not pay for its status.
+        let is_pending = facts.has_forwarded || replica.committed() < replica.last();
+        if !(is_pending || has_slow_entry || facts.is_executing) {
+            self.congestion = Congestion::default();
+            return facts.is_in_transit;
+        }
+
+        let status = replica.status();
+        let queues = &facts.node.send_queues;
+        let mut told = self.congestion.check(&status, facts.has_forwarded, queues, now_us);
+        let has_full_link = !told.is_empty();
+        if status.role == Role::Leader && (has_slow_entry || facts.is_executing) {
+            told = status.peers.iter().map(|peer| NodeId::hosting(peer.id)).collect();
+        }
+        effects.messages.extend(told.into_iter().map(|node| (node, PeerMessage::Busy)));
+
+        has_slow_entry || has_full_link || facts.is_in_transit
+    }
+
+    /// The rule for `Delay::SlowDisk`. The peers cannot tell a slow disk from a lost node, and without
+    /// a leader they would not even know what they are waiting for, so they are told.
+    fn watch_disk(
+        &mut self,
+        replica: &RaftReplica,
+        delays: &Delays,
+        now_us: u64,
+        effects: &mut Effects,
+    ) {
+        let position = Position {
+            last: replica.last(),
+            done: replica.engine().durable(),
+            steps: replica.disk_progress(),
+            has_other_work: replica.waits_for_disk(),
+        };
+        self.disk = delays.observe_disk(position, now_us);
+
+        let is_due = self.announced_us.is_none_or(|at_us| now_us >= at_us + SLOW_AFTER_US);
+        if self.disk.is_slow() && is_due && !canary!("group/slow-disk-not-announced") {
+            self.announced_us = Some(now_us);
+            effects.tell_members(&replica.status(), &PeerMessage::SlowDisk(self.disk.waited_us));
+        }
+    }
+
+    /// The rules for `Delay::Backlog`. Returns the wait for the commit, and that of the held writes.
+    fn watch_backlog(&mut self, facts: &Facts<'_>, delays: &Delays, now_us: u64) -> (Wait, u64) {
+        let replica = facts.replica;
+        if replica.leader().is_none() {
+            (self.commit, self.held) = Default::default();
+            lock(&delays.0).noted_us[Delay::Backlog as usize] = None;
+            return Default::default();
+        }
+
+        let last = replica.last();
+        let position = Position { last, done: replica.committed(), ..Position::default() };
+        let commit = self.commit.observe(position, now_us);
+
+        let unchanged = self.held.filter(|(_, known)| *known == last.0);
+        self.held = facts.has_held.then(|| unchanged.unwrap_or((now_us, last.0)));
+        let held_us = self.held.map_or(0, |(since_us, _)| now_us.saturating_sub(since_us));
+
+        if commit.is_slow() || (Wait { waited_us: held_us, silent_us: held_us }).is_slow() {
+            delays.note(Delay::Backlog, now_us);
+        }
+        (commit, held_us)
+    }
+}

@@ -1,0 +1,107 @@
+//! Measures how long log entries wait for one stage, such as this node's disk or their commit.
+//!
+//! A timeout that follows measured syncs would come too late for the first slow ones. A [`Stage`]
+//! therefore reports the age of the oldest entry that is still waiting.
+
+use std::collections::VecDeque;
+
+use super::SLOW_AFTER_US;
+use crate::{HUNG_AFTER_US, Index};
+
+/// The most samples of the log's end. Later entries count as being as old as the last sample.
+const SAMPLES_MAX: usize = 1024;
+
+/// How far a stage has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::group) struct Position {
+    /// The last entry of the log.
+    pub(in crate::group) last: Index,
+    /// The last entry that has passed the stage.
+    pub(in crate::group) done: Index,
+    /// Changes with each smaller step, such as one of the syncs that a new segment needs.
+    pub(in crate::group) steps: u64,
+    /// Whether something other than an entry waits for the stage, such as a vote.
+    pub(in crate::group) has_other_work: bool,
+}
+
+/// The present wait for a stage. Both times are 0 if nothing waits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(in crate::group) struct Wait {
+    /// The age of the oldest work.
+    pub(in crate::group) waited_us: u64,
+    /// The part of that time which has passed since the stage last made progress.
+    pub(in crate::group) silent_us: u64,
+}
+
+impl Wait {
+    /// Whether the stage holds work up, but still makes progress.
+    pub(in crate::group) fn is_slow(self) -> bool {
+        self.waited_us >= SLOW_AFTER_US && !self.is_hung()
+    }
+
+    pub(in crate::group) fn is_hung(self) -> bool {
+        self.silent_us >= HUNG_AFTER_US
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Stage {
+    /// The end of the log whenever it was seen to have grown, and that time. Oldest first.
+    samples: VecDeque<(Index, u64)>,
+    other_work_since_us: Option<u64>,
+    previous: Position,
+    progress_us: u64,
+}
+
+impl Stage {
+    /// Takes the position at `now_us` on the steady clock.
+    pub(super) fn observe(&mut self, position: Position, now_us: u64) -> Wait {
+        let Position { last, done, steps, has_other_work } = position;
+        let previous = std::mem::replace(&mut self.previous, position);
+        if (done, steps) != (previous.done, previous.steps) {
+            self.progress_us = now_us;
+        }
+
+        // A new leader may have truncated the sampled entries.
+        self.samples.truncate(self.samples.partition_point(|(index, _)| *index <= last));
+        self.samples.drain(..self.samples.partition_point(|(index, _)| *index <= done));
+        let sampled = self.samples.back().map_or(done, |(index, _)| *index);
+        if last > sampled && self.samples.len() < SAMPLES_MAX {
+            self.samples.push_back((last, now_us));
+        }
+        self.other_work_since_us =
+            has_other_work.then(|| self.other_work_since_us.unwrap_or(now_us));
+
+        let entry_us = self.samples.front().map(|(_, at_us)| *at_us);
+        let since_us = entry_us.into_iter().chain(self.other_work_since_us).min().unwrap_or(now_us);
+        Wait {
+            waited_us: now_us.saturating_sub(since_us),
+            silent_us: now_us.saturating_sub(since_us.max(self.progress_us)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wait_is_that_of_the_oldest_work_and_idle_time_does_not_count() {
+        let mut stage = Stage::default();
+        for (now_us, last, done, steps, has_other_work, waited_us, silent_us) in [
+            (10, 5, 5, 0, false, 0, 0),
+            (50, 6, 5, 0, false, 0, 0),
+            (60, 8, 5, 0, false, 10, 10),
+            // A sync that makes no entry durable is still progress.
+            (70, 8, 5, 1, false, 20, 0),
+            (80, 8, 6, 2, false, 20, 0),
+            (90, 8, 6, 2, true, 30, 10),
+            // The entries are truncated, but the vote still waits.
+            (95, 6, 6, 2, true, 5, 5),
+            (99, 6, 6, 2, false, 0, 0),
+        ] {
+            let position = Position { last: Index(last), done: Index(done), steps, has_other_work };
+            assert_eq!(stage.observe(position, now_us), Wait { waited_us, silent_us }, "{now_us}");
+        }
+    }
+}

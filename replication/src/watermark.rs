@@ -1,0 +1,89 @@
+//! A small file that records how far another file has been saved, and so reveals an older copy of it.
+//!
+//! An older copy of `hard-state` or `cluster-map` has valid checksums, and lacks only promises that
+//! no other file mentions. The owner of such a file therefore writes a watermark after each save,
+//! and compares the two when it opens.
+//!
+//! A watermark is written only once the save is durable, and is never synced, so no vote waits for
+//! another sync. It is thus a lower bound: one that is old, damaged or missing can hide an outdated
+//! file, but cannot report one that is current. `docs/format/hard-state.md` has the format.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use strandline_disk::{Disk, File, OpenMode};
+
+const MAGIC: [u8; 4] = *b"SLFW";
+const VERSION: u32 = 1;
+
+/// The watermark of one file, which consists of `N` numbers.
+#[derive(Clone, Debug)]
+pub(crate) struct Watermark<const N: usize> {
+    /// `None` if the file cannot be created, for example on a full disk.
+    file: Option<Arc<dyn File>>,
+}
+
+/// Returns the path of the watermark of the file `watched`.
+pub(crate) fn path_of(watched: &Path) -> PathBuf {
+    watched.with_extension("watermark")
+}
+
+impl<const N: usize> Watermark<N> {
+    /// Opens or creates the watermark of the file `watched`.
+    pub(crate) fn open(disk: &dyn Disk, watched: &Path) -> Self {
+        let path = path_of(watched);
+        let file = match disk.open(&path, OpenMode::Write) {
+            Err(error) if error.is_not_found() => disk.open(&path, OpenMode::Create),
+            opened => opened,
+        };
+        Self { file: file.ok() }
+    }
+
+    /// Returns `None` if the file is empty, torn, corrupt or unreadable.
+    pub(crate) fn read(&self) -> Option<[u64; N]> {
+        let mut bytes = encode([0; N]);
+        let len = self.file.as_ref()?.read_at(&mut bytes, 0).ok()?;
+        let words = bytes[8..].as_chunks::<8>().0;
+        let numbers = std::array::from_fn(|at| u64::from_le_bytes(words[at]));
+
+        // Encoding the numbers again checks the magic bytes, the version and the checksum at once.
+        (encode(numbers) == bytes[..len]).then_some(numbers)
+    }
+
+    /// Overwrites the watermark. After an error it stays behind, which is safe.
+    pub(crate) fn write(&self, numbers: [u64; N]) {
+        if let Some(file) = &self.file {
+            let _ = file.write_at(&encode(numbers), 0);
+        }
+    }
+}
+
+fn encode<const N: usize>(numbers: [u64; N]) -> Vec<u8> {
+    let mut bytes = [MAGIC, VERSION.to_le_bytes()].concat();
+    bytes.extend(numbers.into_iter().flat_map(u64::to_le_bytes));
+    bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_disk::SimulatedDisk;
+
+    use super::*;
+
+    #[test]
+    fn an_empty_or_damaged_watermark_proves_nothing() {
+        crate::golden::assert_matches(VERSION, "watermark.txt", &[encode([300, 4])]);
+
+        let disk = SimulatedDisk::new(1);
+        let watched = Path::new("/node/hard-state");
+        disk.create_dir_all(Path::new("/node")).unwrap();
+        let watermark = Watermark::open(&*disk, watched);
+        assert_eq!(watermark.read(), None);
+
+        watermark.write([300, 4]);
+        assert_eq!(watermark.read(), Some([300, 4]));
+        disk.flip_bit(&path_of(watched), 70);
+        assert_eq!(watermark.read(), None);
+    }
+}
