@@ -1551,7 +1551,8 @@ impl GroupMember {
     }
 
     fn note_refusal(&mut self, refusal: &Refusal) {
-        if *refusal == Refusal::DiskFull {
+        // If the followers lack space, the refusal says nothing about this node's disk.
+        if *refusal == Refusal::DiskFull && !self.replica.is_quorum_full() {
             self.leadership.health.note_disk_full();
         }
     }

@@ -16,7 +16,7 @@ use strandline_wal::Space;
 
 use super::{Facts, Reason};
 use crate::group::{GroupConfig, NodeId};
-use crate::{HUNG_AFTER_US, PeerStatus, ReplicaId};
+use crate::{HUNG_AFTER_US, PeerStatus, ReplicaId, Status};
 
 /// The least time between two transfers.
 const TRANSFER_INTERVAL_US: u64 = 5_000_000;
@@ -110,6 +110,7 @@ impl Health {
                 }
                 // Without a quorum that has space, the next leader would refuse the same writes.
                 Reason::DiskFull if facts.status.is_quorum_full => return None,
+                Reason::DiskFull => successor.filter(|id| has_room(facts.status, *id))?,
                 _ => successor?,
             };
             Some((to, reason))
@@ -157,4 +158,8 @@ impl Health {
     fn is_long(&self, time_us: u64) -> bool {
         self.disk_stall_us_max > 0 && time_us > self.disk_stall_us_max
     }
+}
+
+fn has_room(status: &Status, id: ReplicaId) -> bool {
+    status.peers.iter().any(|peer| peer.id == id && !peer.is_disk_full)
 }
