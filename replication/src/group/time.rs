@@ -316,8 +316,10 @@ impl GroupClock {
         if is_better {
             let own = Interval::of_own_clock(now);
             let source = if theirs.confirms(own) { own } else { theirs };
+            if is_reliable {
+                self.agree(source, own);
+            }
             self.offset_us = Some(source.nearest(self.offset_us));
-            self.is_agreed |= is_reliable;
         }
         if leads {
             *lock(&self.published.wrong_clocks) = report.wrong_clocks;
@@ -347,7 +349,9 @@ impl GroupClock {
         let waited_us =
             now.steady_us.saturating_sub(*self.undecided_since_us.get_or_insert(now.steady_us));
         if let Some(allowed) = allowed {
-            self.is_agreed |= allowed.width_us() <= TOLERANCE_US;
+            if allowed.width_us() <= TOLERANCE_US {
+                self.agree(allowed, own);
+            }
             if self.is_agreed || self.offset_us.is_some() {
                 self.offset_us = Some(allowed.nearest(self.offset_us));
             } else if waited_us >= GUESS_AFTER_US {
@@ -357,6 +361,17 @@ impl GroupClock {
             }
         }
         self.find_wrong_clocks(&all);
+    }
+
+    /// Notes that the agreed time lies in `agreed`. A member that has had no such time starts as near
+    /// to its own clock as that allows, unless the clock is wrong. If each restarted member took the
+    /// earliest time, the delays of their messages would add up.
+    fn agree(&mut self, agreed: Interval, own: Interval) {
+        let nearest_us = agreed.nearest(Some(own.low_us));
+        if !self.is_agreed && (nearest_us - own.low_us).abs() <= TOLERANCE_US {
+            self.offset_us = Some(nearest_us);
+        }
+        self.is_agreed = true;
     }
 
     fn find_wrong_clocks(&self, clocks: &BTreeMap<NodeId, Interval>) {
@@ -579,6 +594,20 @@ mod tests {
                 let runs_backward = errors.windows(2).any(|pair| pair[1] < pair[0] - 10);
                 assert_eq!(runs_backward, step_ms == -YEAR_MS);
             }
+        }
+    }
+
+    #[test]
+    fn members_that_restart_in_turn_without_a_leader_do_not_add_up_their_delays() {
+        let mut members = Members::start(&[0, 0, 0]);
+        members.run(2000);
+        members.clocks[0] = None;
+        members.delay_us = 400_000;
+
+        for index in [1, 2, 1, 2, 1, 2] {
+            members.clocks[index] = Some(GroupClock::new(Arc::default()));
+            members.run(2000);
+            assert!(members.error_ms(index).is_some_and(|error_ms| error_ms.abs() < 100));
         }
     }
 
