@@ -407,7 +407,7 @@ impl Core {
         let advice = if node.is_redundant() {
             "the cluster has all its committed writes, so you can stop it and delete its directory"
         } else {
-            "keep its directory, which has not been compared with the cluster yet"
+            "keep its directory, because the cluster has not confirmed that it has all its writes"
         };
         is_removed
             .then(|| Absence::Excluded(format!("this node was removed from its cluster; {advice}")))

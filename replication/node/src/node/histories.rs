@@ -11,9 +11,11 @@
 //! 3. If one has it, the entry is *covered*, and the directory may be deleted.
 //! 4. If one has a different entry there, the node stops serving and keeps its files. It goes on
 //!    asking all members, which report the conflict for as long as it does.
-//! 5. If none can tell, the node asks again after a pause.
+//! 5. If none can tell yet, the node asks again after a pause.
+//! 6. If the group can never tell, as after a recovery, a node that stays in the cluster deletes the
+//!    replica. One that has been removed does not release its directory.
 //!
-//! The `host` thread calls `is_covered` for each replica that it has closed, and `poll` to collect
+//! The `host` thread calls `compare` for each replica that it has closed, and `poll` to collect
 //! the answers. An `upkeep` task does the same for those that the application has opened itself.
 //! `Calls::compare` is the side of the member that is asked.
 
@@ -46,28 +48,30 @@ type Answer = Option<(NodeId, Comparison)>;
 #[derive(Default)]
 pub(super) struct Comparisons {
     pending: BTreeMap<GroupId, (CommitPoint, oneshot::Receiver<Answer>)>,
-    /// For each group, the last entry that it has confirmed.
-    covered: BTreeMap<GroupId, CommitPoint>,
+    /// For each group, the last entry that it has confirmed or cannot verify, and which of the two.
+    answers: BTreeMap<GroupId, (CommitPoint, Comparison)>,
     /// For each group, the number of attempts that have had no result.
     attempts: BTreeMap<GroupId, u32>,
 }
 
 impl Comparisons {
-    /// Returns whether the group has confirmed `point` or has been dropped, and otherwise starts to
-    /// ask it. A replica without a commit point has nothing to confirm.
-    pub(super) fn is_covered(
+    /// Returns the group's answer about `point`, and starts to ask it while that is `Unknown`. A
+    /// replica without a commit point has nothing to confirm, nor has one of a dropped group.
+    pub(super) fn compare(
         &mut self,
         node: &Node,
         map: &ClusterMap,
         group: GroupId,
         point: Option<CommitPoint>,
-    ) -> bool {
-        let Some(point) = point.filter(|_| map.groups.contains_key(&group)) else { return true };
-        if self.covered.get(&group) == Some(&point) {
-            return true;
+    ) -> Comparison {
+        let Some(point) = point.filter(|_| map.groups.contains_key(&group)) else {
+            return Comparison::Covered;
+        };
+        if let Some((_, answer)) = self.answers.get(&group).filter(|(known, _)| *known == point) {
+            return *answer;
         }
         self.pending.entry(group).or_insert_with(|| (point, ask(node, map, group, point)));
-        false
+        Comparison::Unknown
     }
 
     /// Takes the answers that have arrived, and fences the node if one shows a conflict. Returns
@@ -82,7 +86,16 @@ impl Comparisons {
                         group = group.0,
                         "the group has all committed writes of this node's removed replica"
                     );
-                    self.covered.insert(*group, *point);
+                    self.answers.insert(*group, (*point, Comparison::Covered));
+                    self.attempts.remove(group);
+                }
+                Ok(Some((_, Comparison::Unverifiable))) => {
+                    tracing::warn!(
+                        group = group.0,
+                        "the group may lack committed writes of this node's removed replica, \
+                         because it has since been recovered, or that replica is very old"
+                    );
+                    self.answers.insert(*group, (*point, Comparison::Unverifiable));
                     self.attempts.remove(group);
                 }
                 Ok(Some((peer, Comparison::Differs(term)))) => {

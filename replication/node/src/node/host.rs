@@ -30,7 +30,8 @@ use strandline_engine::MemoryBudget;
 use strandline_replication::cluster::ClusterMap;
 use strandline_replication::group::{Application, GroupId};
 use strandline_replication::{
-    Participation, ReplicaId, has_lost_commit_point, set_aside, stored_commit_point, stored_replica,
+    Comparison, Participation, ReplicaId, has_lost_commit_point, set_aside, stored_commit_point,
+    stored_replica,
 };
 
 use super::histories::Comparisons;
@@ -290,10 +291,12 @@ impl Host {
                 continue;
             }
 
-            match self.is_redundant(node, map, id) {
-                Ok(true) if is_staying => has_succeeded &= delete(node, map, id),
-                Ok(true) => unconfirmed -= 1,
-                Ok(false) => {}
+            match self.compare(node, map, id) {
+                Ok(Comparison::Covered | Comparison::Unverifiable) if is_staying => {
+                    has_succeeded &= delete(node, map, id);
+                }
+                Ok(Comparison::Covered) => unconfirmed -= 1,
+                Ok(_) => {}
                 Err(error) => {
                     tracing::warn!(
                         group = id.0,
@@ -315,9 +318,9 @@ impl Host {
         has_succeeded
     }
 
-    /// Whether this node's closed replica can be deleted without losing a write. That is so if the
-    /// group has the last entry that the replica knew to be committed, or has been dropped.
-    fn is_redundant(&mut self, node: &Node, map: &ClusterMap, id: GroupId) -> Result<bool> {
+    /// Returns whether the group has the last entry that this node's closed replica knew to be
+    /// committed.
+    fn compare(&mut self, node: &Node, map: &ClusterMap, id: GroupId) -> Result<Comparison> {
         let disk = disk(node)?;
         if map.groups.contains_key(&id) && has_lost_commit_point(&*disk, node.dir(), id)? {
             tracing::warn!(
@@ -325,12 +328,13 @@ impl Host {
                 "a removed replica is kept, because it cannot be compared with its group: its file \
                  commit-point is missing or corrupt"
             );
-            return Ok(false);
+            return Ok(Comparison::Unknown);
         }
         let point = stored_commit_point(&*disk, node.dir(), id)?;
 
         // The replica may have found a conflict itself while it was being closed.
-        Ok(self.comparisons.is_covered(node, map, id, point) && node.fenced().is_none())
+        let comparison = self.comparisons.compare(node, map, id, point);
+        Ok(if node.fenced().is_none() { comparison } else { Comparison::Unknown })
     }
 }
 

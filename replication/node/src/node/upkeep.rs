@@ -218,7 +218,7 @@ async fn compare_removed(access: Access) {
             let Ok(Ok(point)) = task::spawn_blocking(read).await else { continue };
             access.with(|node| {
                 comparisons.poll(node);
-                Some(comparisons.is_covered(node, &*node.map()?, group, point))
+                Some(comparisons.compare(node, &*node.map()?, group, point))
             });
         }
         sleep(REPORT_INTERVAL).await;

@@ -115,12 +115,14 @@ pub struct CommitPoint {
 /// How the committed entries of a replica relate to the [`CommitPoint`] of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Comparison {
-    /// The replica has that entry, or an operator has given it up in a recovery of the group.
+    /// The replica has that entry.
     Covered,
     /// The replica cannot tell yet.
     Unknown,
     /// The replica belongs to another history, in which the entry has at least this term.
     Differs(Term),
+    /// An operator has given the entry up in a recovery of the group, or it is too old to compare.
+    Unverifiable,
 }
 
 impl CommitPoint {
@@ -403,17 +405,22 @@ pub(crate) fn compare(core: &Core, other: CommitPoint) -> Comparison {
     // A gap this large means that the group was rebuilt from a seed, which gives up entries on
     // purpose. If the other replica is the one with the higher term, this one is out of date.
     let term = core.consensus.term();
+    let start = TermStart { first: Index(other.index), term: other.term, mark: other.mark };
     if term.0.abs_diff(other.term.0) > SEED_TERM_GAP / 2 {
-        return if term > other.term { Comparison::Covered } else { Comparison::Unknown };
+        return if term < other.term {
+            Comparison::Unknown
+        } else if committed_up_to(core, start.first) == Some(other) {
+            Comparison::Covered
+        } else {
+            Comparison::Unverifiable
+        };
     }
 
-    let start = TermStart { first: Index(other.index), term: other.term, mark: other.mark };
     if has_other_mark(core.log().terms(), start) {
         return Comparison::Differs(other.term);
     }
 
-    // Only the newest `RUNS_MAX` terms are saved. An older entry can never be compared, so it
-    // counts as covered.
+    // Only the newest `RUNS_MAX` terms are saved. An older entry can never be compared.
     let is_forgotten = core.log().terms().first().is_some_and(|first| first > other.index);
     match committed_up_to(core, start.first) {
         // Terms never decrease along a log, so the entry at `other.index` cannot have the lower
@@ -422,7 +429,7 @@ pub(crate) fn compare(core: &Core, other: CommitPoint) -> Comparison {
         Some(own) if own.index < other.index => Comparison::Unknown,
         Some(own) if own.term < other.term => Comparison::Differs(own.term),
         Some(_) => Comparison::Covered,
-        None if is_forgotten && !core.apply_tracker.lacks_membership() => Comparison::Covered,
+        None if is_forgotten && !core.apply_tracker.lacks_membership() => Comparison::Unverifiable,
         None => Comparison::Unknown,
     }
 }
