@@ -240,7 +240,9 @@ impl Waiting {
         }
 
         let last = replica.last();
-        let position = Position { last, done: replica.committed(), ..Position::default() };
+        // Under the commit rule `all`, a commit can wait for the slow syncs of the cluster map.
+        let steps = replica.slow_operations();
+        let position = Position { last, done: replica.committed(), steps, has_other_work: false };
         let commit = self.commit.observe(position, now_us);
 
         let unchanged = self.held.filter(|(_, known)| *known == last.0);

@@ -459,6 +459,11 @@ impl RaftReplica {
         self.core.disk_progress()
     }
 
+    /// See [`Disk::slow_operations`].
+    pub(crate) fn slow_operations(&self) -> u64 {
+        self.disk.slow_operations()
+    }
+
     /// Whether this leader has started a transfer, and refuses proposals until that ends.
     pub(crate) fn is_transferring(&self) -> bool {
         self.core.consensus.is_transferring()

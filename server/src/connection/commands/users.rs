@@ -1,6 +1,7 @@
 //! Changes the replicated users and settings for `ACL` and `CONFIG`, and holds back commands while
 //! the node may have missed such a change.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use strandline_node::platform::clock::Instant;
 use strandline_redis::acl::{self, DEFAULT_USER};
 use strandline_redis::commands::{Command, Trait};
 use strandline_redis::resp::Args;
+use strandline_replication::group::Delay;
 
 use super::lanes;
 use crate::clients::Next;
@@ -20,7 +22,7 @@ use crate::connection::{Connection, Step};
 use crate::core::Core;
 use crate::core::auth::CONFIRMATION_POLL;
 use crate::core::routing::{Miss, NO_REPLICA};
-use crate::core::{Absence, CommandId};
+use crate::core::{Absence, CommandId, Store};
 use crate::proxy::encode_error;
 
 /// The reply of a node that cannot know whether the client still has its rights.
@@ -81,13 +83,24 @@ pub(in crate::connection) fn hold_until_confirmed(connection: &mut Connection) -
     }
 
     let waited = time_waited(connection);
-    if may_wait && waited < own_limit && (is_starting || waited < limit * 2 / 3) {
+    let is_early = is_starting || waited < limit * 2 / 3;
+    if may_wait && waited < own_limit && (is_early || is_disk_slow(&connection.server, waited)) {
         connection.client.last_command.store(id.index() + 1, Ordering::Relaxed);
         return Some(Step::AwaitUsers);
     }
 
     let text = absence.map_or(UNCONFIRMED.into(), |absence| format!("CLUSTERDOWN {absence}"));
     refuse(connection, id, &text)
+}
+
+/// Whether a slow disk excuses a request that has `waited` for the users. A node must save a new
+/// cluster map before it can confirm them.
+fn is_disk_slow(core: &Core, waited: Duration) -> bool {
+    let is_slow = |store: &Arc<Store>| {
+        let since = store.group().since_delayed(&[Delay::SlowDisk], waited);
+        since.is_some_and(|since| since < core.write_timeout())
+    };
+    core.excused_delays().contains(&Delay::SlowDisk) && core.stores().iter().any(is_slow)
 }
 
 /// Returns the time after which `WAIT` or `WAITAOF` must reply. Other commands have no such limit.
