@@ -69,9 +69,13 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
         }
         for member @ &Member { node, lag_bytes, .. } in &status.members {
             // A learner is expected to be behind, and a dead node has its own event.
-            let is_expected =
-                member.role == "learner" || snapshot.node(node).is_none_or(|node| !node.is_up);
-            if (lag_bytes >= LAG_BYTES_MAX || member.state == "snapshot") && !is_expected {
+            // One that limps is down again and again, but never for long enough to get that event.
+            let is_up = snapshot.node(node).is_some_and(|node| node.is_up);
+            let has_own_event = !is_up && open.iter().any(|record| {
+                matches!(record.event, Event::NodeDown { node: down, .. } if down == node)
+            });
+            let is_behind = lag_bytes >= LAG_BYTES_MAX || is_up && member.state == "snapshot";
+            if is_behind && member.role != "learner" && !has_own_event {
                 events.push(Event::ReplicaLagging { group, node, lag_bytes });
             }
         }
@@ -442,6 +446,20 @@ mod tests {
             "All is well for now, but the disk of node 2 is not durable: it is in memory.";
         assert_eq!(summary(&snapshot), expected);
         assert_eq!(snapshot.shown_to(None).summary, expected);
+    }
+
+    /// Regression: each short absence of a limping follower restarted the wait for the alert.
+    #[test]
+    fn a_follower_still_lags_while_it_is_briefly_down() {
+        let members = vec![Member { node: 3, lag_bytes: LAG_BYTES_MAX, ..Member::default() }];
+        let snapshot = Snapshot {
+            nodes: vec![NodeStatus { id: 3, is_up: false, ..NodeStatus::default() }],
+            groups: vec![GroupStatus { members, ..GroupStatus::default() }],
+            ..Snapshot::default()
+        };
+
+        let mut events = find(&snapshot, Vec::new()).into_iter().map(|problem| problem.event);
+        assert!(events.any(|event| matches!(event, Event::ReplicaLagging { node: 3, .. })));
     }
 
     #[test]
