@@ -502,5 +502,11 @@ mod tests {
         ] {
             assert_eq!(compare(core, other), expected, "{other:?}");
         }
+
+        // Regression: after a recovery, even the entries that it had given up counted as covered.
+        core.consensus.raise_term(Term(SEED_TERM_GAP));
+        let given_up = CommitPoint { index: own.index + 1, ..own };
+        assert_eq!(compare(core, own), Comparison::Covered);
+        assert_eq!(compare(core, given_up), Comparison::Unverifiable);
     }
 }
