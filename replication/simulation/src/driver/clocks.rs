@@ -3,8 +3,9 @@
 //!
 //! The *error* of a time is its distance from the true time. A group may have any error that a
 //! majority of its voters' clocks has had, at any point of the run. A leader that has had to guess
-//! may also be as far behind as any clock, but never ahead. While one clock of three is wrong, no
-//! error is therefore allowed beyond the slack for delays and for the rates of the clocks.
+//! may also be as far behind as any clock. It may be as far ahead only if most clocks have been wrong,
+//! because it passes over those that are behind its log. While one clock of three is wrong, no error
+//! is therefore allowed beyond the slack for delays and for the rates of the clocks.
 
 use std::collections::BTreeSet;
 
@@ -49,6 +50,7 @@ impl<S: Scenario> World<S> {
 
         let node = |host| self.nodes.get(&S::Address::new(id.group(), host));
         let extremes = |host| node(host).map_or((0, 0), |node| node.clock.extreme_errors_ms());
+        let wrong_count = hosts.iter().filter(|host| extremes(**host) != (0, 0)).count();
         let (mut least, mut greatest): (Vec<_>, Vec<_>) = hosts.into_iter().map(extremes).unzip();
         least.sort_unstable();
         greatest.sort_unstable_by(|one, other| other.cmp(one));
@@ -57,7 +59,9 @@ impl<S: Scenario> World<S> {
         let allowed = self.allowed_errors.entry(id.group()).or_default();
         let least_ms = least.get(if is_guessed { 0 } else { majority });
         allowed.least_ms = allowed.least_ms.min(least_ms.copied().unwrap_or(0));
-        allowed.greatest_ms = allowed.greatest_ms.max(greatest.get(majority).copied().unwrap_or(0));
+        let greatest_ms =
+            greatest.get(if is_guessed && wrong_count > majority { 0 } else { majority });
+        allowed.greatest_ms = allowed.greatest_ms.max(greatest_ms.copied().unwrap_or(0));
     }
 
     /// Checks the time by which a replica's readers judge expiry.
