@@ -33,13 +33,17 @@ const WAIT_RATIO_MAX: u64 = 5;
 const MEMORY_RATIO: u64 = 10;
 const MEMORY_US_MAX: u64 = 30_000_000;
 
+/// The most waits of one peer that are remembered. It reports at most 300 in `MEMORY_US_MAX`.
+const WAITS_MAX: usize = 512;
+
 #[derive(Debug)]
 pub(in crate::group) struct Health {
     tick_us: u64,
     disk_stall_us_max: u64,
     memory_free_min: u64,
-    /// The longest recent wait of each peer for its disk, and until when it is remembered.
-    peer_waits: BTreeMap<NodeId, (u64, u64)>,
+    /// The recent waits of each peer for its disk, and until when each is remembered. A wait that
+    /// a later one exceeds is left out.
+    peer_waits: BTreeMap<NodeId, Vec<(u64, u64)>>,
     /// Since when this leader's node has been unheard.
     unheard_since_us: Option<u64>,
     /// Whether a proposal or an ingestion has lacked space since the last tick, and before it.
@@ -68,11 +72,13 @@ impl Health {
 
     /// Notes that a peer has been waiting for its disk for `waited_us`.
     pub(in crate::group) fn note_slow_disk(&mut self, peer: NodeId, waited_us: u64, now_us: u64) {
-        self.peer_waits.retain(|_, (_, until_us)| now_us < *until_us);
         let until_us = now_us + waited_us.saturating_mul(MEMORY_RATIO).min(MEMORY_US_MAX);
-        let known = self.peer_waits.entry(peer).or_default();
-        if waited_us >= known.0 {
-            *known = (waited_us, until_us);
+
+        // Shorter waits are kept too. The disk would otherwise seem fast when its longest expires.
+        let waits = self.peer_waits.entry(peer).or_default();
+        waits.retain(|(known_us, end_us)| now_us < *end_us && *known_us > waited_us);
+        if waits.len() < WAITS_MAX {
+            waits.push((waited_us, until_us));
         }
     }
 
@@ -151,8 +157,9 @@ impl Health {
     }
 
     fn wait_of(&self, peer: NodeId, now_us: u64) -> u64 {
-        let recent = self.peer_waits.get(&peer).filter(|(_, until_us)| now_us < *until_us);
-        recent.map_or(0, |(waited_us, _)| *waited_us)
+        let waits = self.peer_waits.get(&peer).into_iter().flatten();
+        let recent = waits.filter(|(_, until_us)| now_us < *until_us);
+        recent.map(|(waited_us, _)| *waited_us).max().unwrap_or(0)
     }
 
     fn is_long(&self, time_us: u64) -> bool {
@@ -162,4 +169,24 @@ impl Health {
 
 fn has_room(status: &Status, id: ReplicaId) -> bool {
     status.peers.iter().any(|peer| peer.id == id && !peer.is_disk_full)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::group::NodeList;
+
+    /// Regression: the leader handed over to an equally slow node once that had expired.
+    #[test]
+    fn a_disk_stays_slow_when_its_longest_wait_is_forgotten() {
+        let nodes = NodeList::parse_peers(1, "1=host:1").unwrap();
+        let mut health = Health::new(&GroupConfig::new(nodes, 10_000));
+        let peer = NodeId(2);
+        for (seconds, waited_ms) in [(0, 6000), (25, 2000), (31, 100)] {
+            health.note_slow_disk(peer, waited_ms * 1000, seconds * 1_000_000);
+        }
+
+        assert_eq!(health.wait_of(peer, 31_000_000), 2_000_000);
+        assert_eq!(health.wait_of(peer, 45_000_000), 0);
+    }
 }
