@@ -503,7 +503,7 @@ mod tests {
         }
 
         fn error_ms(&self, index: usize) -> Option<i64> {
-            let time_ms = self.time(index).at(self.now(index).steady_us)?;
+            let time_ms = self.clocks[index].as_ref()?.published.at(self.now(index).steady_us)?;
             Some(time_ms.cast_signed() - EPOCH_MS - bounded(self.now_us) / 1000)
         }
     }
