@@ -99,7 +99,7 @@ impl GroupConfig {
     }
 }
 
-/// What a driver knows about its node. It [reports](GroupMember::report) this before each tick, and
+/// The state of a node. Its driver [reports](GroupMember::report) this before each tick, and
 /// the member draws all conclusions.
 #[derive(Clone, Debug, Default)]
 pub struct NodeFacts {

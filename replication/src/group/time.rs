@@ -78,7 +78,7 @@ pub struct Now {
     pub wall_ms: u64,
 }
 
-/// What one member tells another about the time.
+/// The clock readings that one member sends to another.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClockReport {
     /// The sender's steady clock.

@@ -22,7 +22,7 @@ const DEFERRED_MAX: usize = 256;
 /// A save has this many syncs.
 const SYNCS_PER_SAVE: u64 = 2;
 
-/// What waits for the end of a save.
+/// Work that is deferred until a save has ended.
 #[derive(Debug)]
 pub(super) enum Purpose {
     /// An acceptor's reply to the proposer `to`.

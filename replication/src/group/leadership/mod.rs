@@ -94,7 +94,7 @@ pub enum AdminCommand {
     StepDown,
 }
 
-/// What a leader knows when it decides.
+/// The inputs from which a leader decides whether to hand over.
 pub(super) struct Facts<'a> {
     pub(super) status: &'a Status,
     pub(super) node: &'a NodeFacts,

@@ -32,7 +32,7 @@ const REVIEW_TICKS: u64 = 5;
 /// its blocked clients. That takes one round trip after the node has received the map.
 const REMOVAL_GRACE_TICKS: u64 = 150;
 
-/// What a review has found out about the leadership.
+/// The result of a review, as far as it concerns the leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::group) enum Review {
     /// The replica does not lead, the membership is changing, or there was no review.

@@ -107,7 +107,7 @@ impl Delays {
     }
 }
 
-/// What the member knows at a tick.
+/// The state of the member at a tick, from which the delays are found.
 pub(super) struct Facts<'a> {
     pub(super) replica: &'a RaftReplica,
     pub(super) node: &'a NodeFacts,
@@ -122,7 +122,7 @@ pub(super) struct Facts<'a> {
     pub(super) has_held: bool,
 }
 
-/// What the member must do after a tick.
+/// The actions that the member must take after a tick.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Verdict {
     /// Keep the forwarded proposals from expiring.

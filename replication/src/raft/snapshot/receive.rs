@@ -131,7 +131,7 @@ enum Verified {
     Unusable(EngineError),
 }
 
-/// What the replica must do because the installation of a snapshot has ended.
+/// The outcome of installing a snapshot, which decides the next step of the replica.
 pub(crate) enum Arrival {
     /// The snapshot has replaced the state and the log.
     Installed(Installed),

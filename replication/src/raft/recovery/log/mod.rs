@@ -203,7 +203,7 @@ fn repair_range(log: &LogReader, all: &[Corruption], corruption: &Corruption) ->
     (first, end)
 }
 
-/// What a replica knows in memory about the entries that a peer has requested.
+/// The in-memory state that a disk task needs to answer a repair request.
 struct Known {
     /// The term of the entry before the range, or `None` if it must be read.
     before_term: Option<Option<u64>>,

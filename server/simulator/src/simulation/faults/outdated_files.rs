@@ -37,7 +37,7 @@ use crate::simulation::faults::stale_leader::StaleLeaderScript;
 pub(crate) struct OlderCopies {
     /// A copy of each disk, with the status of its replica at that time.
     copies: BTreeMap<ReplicaId, (Arc<SimulatedDisk>, Status)>,
-    /// What each node that is about to start had saved before the fault.
+    /// The hard state and commit point that each restarting node had before the fault.
     saved: BTreeMap<ReplicaId, (HardState, Option<CommitPoint>)>,
 }
 
