@@ -80,9 +80,9 @@ impl Db {
             crate::Error::Closed => Error::Store(strandline_engine::Error::Closed),
             error => Error::InvalidInput(error.to_string()),
         })?;
-        writer.check_writable().map_err(|error| Error::InvalidInput(error.to_string()))?;
+        writer.log().check_writable().map_err(|error| Error::InvalidInput(error.to_string()))?;
         #[cfg(feature = "replicated")]
-        if let Some(replica) = writer.replica() {
+        if let Some(replica) = writer.log().replica() {
             use strandline_node::backup::archiver;
 
             let host =

@@ -23,8 +23,8 @@ use strandline_wal::Lsn;
 
 use crate::keys::layout::Layout;
 use crate::store::Store;
-use crate::store::mutation::waiting::block_on;
-use crate::store::mutation::{is_internal, lock};
+use crate::store::write::waiting::block_on;
+use crate::store::write::{is_internal, lock};
 use crate::{Bytes, Error, KeyType, Keyspace, Result, Value, ValueType};
 
 /// A feed copies about this many bytes out of the WAL at a time.
@@ -278,7 +278,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     fn poll_contact(&self, context: &mut Context<'_>) -> Poll<Result<()>> {
         let mut probe = lock(&self.probe);
         let writer = self.store.writer()?;
-        if !writer.is_replicated() || writer.leadership()?.leader.is_some() {
+        if !writer.log().is_replicated() || writer.log().leadership()?.leader.is_some() {
             *probe = None;
             return Poll::Pending;
         }

@@ -17,8 +17,8 @@ use crate::handles::retry::{transact, transact_async};
 use crate::keys::layout::{Layout, TypeNames};
 use crate::read_only;
 use crate::store::journal::PageCache;
-use crate::store::mutation::{Action, INTERNAL_KEYSPACE, Write, is_internal};
-use crate::store::writer::Log;
+use crate::store::log::Log;
+use crate::store::write::{Action, INTERNAL_KEYSPACE, Write, is_internal};
 use crate::store::{Store, recover_local};
 use crate::{
     Batch, Bytes, ChangeFeed, Error, KeyType, Keyspace, Options, Position, Readable, Result,
@@ -274,7 +274,7 @@ impl Db {
     /// replicated store.
     fn reserve_internal_keyspace(&self) -> Result<()> {
         let is_missing = self.store().engine()?.keyspace(INTERNAL_KEYSPACE).is_none();
-        if is_missing && self.store().writer()?.is_local() {
+        if is_missing && self.store().writer()?.log().is_local() {
             self.store()
                 .commit(Write::durable(Action::CreateKeyspace(INTERNAL_KEYSPACE.into())))?;
         }

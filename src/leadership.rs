@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::store::Store;
-use crate::store::mutation::waiting::block_on;
+use crate::store::write::waiting::block_on;
 use crate::{Db, Result};
 
 /// The leader of a store, as far as this node knows.
@@ -77,7 +77,7 @@ impl LeadershipFeed {
             let changed = writer.listen_to_leadership();
             self.store.lifecycle().check()?;
 
-            let current = writer.leadership()?;
+            let current = writer.log().leadership()?;
             if self.last.replace(current) != Some(current) {
                 return Ok(current);
             }

@@ -3,7 +3,7 @@
 //! `MachineHandle::execute` encodes a command, and commits it like any other write. When the
 //! command has its place in the order of writes, the store calls `run`, which decodes it, calls
 //! `apply`, and returns the writes and the encoded reply. In a local store that caller is the
-//! [writer](crate::store::writer). In a replicated store it is the leader's executor.
+//! [writer](crate::store::write::writer). In a replicated store it is the leader's executor.
 
 use std::fmt::{Debug, Display};
 use std::marker::PhantomData;
@@ -18,10 +18,10 @@ use crate::error::panic_message;
 use crate::handles::retry::refuse_nesting;
 use crate::keys::typed::value;
 use crate::store::Store;
-use crate::store::mutation::command::{Command, CommandResult, Context, Effect, Failure, Obstacle};
-use crate::store::mutation::{Action, Write};
 #[cfg(feature = "simulation")]
 use crate::store::replicated_log::format::encode_failure;
+use crate::store::write::command::{Command, CommandResult, Context, Effect, Failure, Obstacle};
+use crate::store::write::{Action, Write};
 use crate::{AsValue, CommandError, Db, Error, Result, Transaction, VALUE_LEN_MAX};
 
 /// The most bytes of an encoded command.
@@ -187,7 +187,7 @@ impl Db {
     pub fn register<M: Machine>(&self, machine: M) -> Result<MachineHandle<M>> {
         let store = Arc::clone(self.store());
         let writer = self.store().writer()?;
-        writer.check_writable()?;
+        writer.log().check_writable()?;
         writer.machine().register(Box::new(move |command, context| {
             #[cfg(feature = "simulation")]
             if store.replica().is_some_and(|replica| replica.host().discards_run()) {
@@ -198,7 +198,7 @@ impl Db {
 
         // This node may have been passed over as the leader for its earlier machine, or for none.
         #[cfg(feature = "replicated")]
-        if let Some(replica) = writer.replica() {
+        if let Some(replica) = writer.log().replica() {
             replica.handler().health.reset(M::VERSION);
         }
 

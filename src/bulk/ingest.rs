@@ -28,8 +28,8 @@ use crate::bulk::temporary::Temporary;
 use crate::keys::layout::{Layout, split_index_key};
 use crate::keys::range::Bounds;
 use crate::store::cleaning::abandoned;
-use crate::store::mutation::ingestion_space::Staged;
-use crate::store::mutation::{Action, Write};
+use crate::store::write::ingestion_space::Staged;
+use crate::store::write::{Action, Write};
 use crate::{
     AsKey, AsValue, Batch, Bytes, Db, Error, KeyRange, Keyspace, Position, Result, ValueType,
 };
@@ -326,12 +326,12 @@ impl Target {
 impl Sink {
     fn new(db: &Db) -> Result<Self> {
         let writer = db.store().writer()?;
-        writer.check_writable()?;
+        writer.log().check_writable()?;
         // An interrupted attempt may still hold the space that this one needs.
         abandoned::discard(&writer)?;
 
         // An archiver holds the log, and needs all data to pass through it.
-        if writer.is_local() && !writer.engine().is_log_held() {
+        if writer.log().is_local() && !writer.engine().is_log_held() {
             return Ok(Sink::Tables(Box::new(writer.engine().begin_ingestion())));
         }
         let keyspace = Temporary::create(db, &Layout::new::<Bytes, Bytes>("", false))?;
@@ -374,7 +374,7 @@ fn commit_tables(
     ranges: &engine::Batch,
     write: impl FnOnce(Vec<u8>) -> Write,
 ) -> Result<Position> {
-    assert!(!db.store().writer()?.is_replicated(), "other replicas would lack these tables");
+    assert!(!db.store().writer()?.log().is_replicated(), "other replicas would lack these tables");
     let entry = tables.finish(ranges)?;
     let committing = Committing { tables: Some(tables), write: Arc::new(write(entry)) };
     db.store().commit(Arc::clone(&committing.write))
@@ -393,7 +393,7 @@ fn commit_staged(
     // before it is proposed.
     writer.ingestion_space().require(staging.id(), batches)?;
     #[cfg(feature = "replicated")]
-    if let Some(replica) = writer.replica() {
+    if let Some(replica) = writer.log().replica() {
         crate::store::replicated_log::preparation::prepare(
             replica.real_host()?,
             staging.id(),

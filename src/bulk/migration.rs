@@ -10,7 +10,7 @@ use strandline_engine::{KeyspaceId, Range, Read, Rename, Renaming, keyspace_crea
 use crate::bulk::temporary::Temporary;
 use crate::keys::layout::Layout;
 use crate::store::cleaning::abandoned;
-use crate::store::mutation::{Action, Write};
+use crate::store::write::{Action, Write};
 use crate::{Bytes, Db, Error, KeyType, Keyspace, Result, ValueType};
 
 /// A renaming gives up after this many conflicts with other changes of the same names.
@@ -110,7 +110,7 @@ impl Db {
         self.check_unused(to)?;
 
         let writer = self.store().writer()?;
-        writer.check_writable()?;
+        writer.log().check_writable()?;
         abandoned::discard(&writer)?;
 
         // The copy is filled under a hidden name and renamed at the end, so a crash never leaves an

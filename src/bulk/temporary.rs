@@ -7,7 +7,7 @@ use strandline_engine::KeyspaceId;
 
 use crate::keys::layout::Layout;
 use crate::store::cleaning::abandoned::{self, PREFIX};
-use crate::store::mutation::{Action, Write};
+use crate::store::write::{Action, Write};
 use crate::{Db, Error, Result};
 
 /// The hidden name includes up to this many bytes of the keyspace's future name, so that the

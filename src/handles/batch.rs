@@ -17,7 +17,7 @@ use strandline_engine::{KeyspaceId, Op, OpKind};
 use crate::keys::layout::{Deadline, index_key};
 use crate::keys::range::Bounds;
 use crate::store::Store;
-use crate::store::mutation::{Action, Write};
+use crate::store::write::{Action, Write};
 use crate::{
     AsKey, AsPrefix, AsValue, Durability, Error, KeyRange, Keyspace, Position, Result, ValueType,
 };

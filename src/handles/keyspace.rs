@@ -281,7 +281,7 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
     /// this node's copy. For the whole of an expiring keyspace, it first removes the deleted keys
     /// from the index of deadlines, which is a write.
     pub fn compact_range(&self, range: impl KeyRange<K>) -> Result<()> {
-        self.store.writer()?.check_writable()?;
+        self.store.writer()?.log().check_writable()?;
         self.check_exists()?;
         if self.layout.expires() && Bounds::of(&range)? == Bounds::default() {
             orphans::run(&**self.store.writer()?, self.id)?;
@@ -383,7 +383,7 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
         is_expected: impl Fn(Option<V::Owned>) -> bool,
         new: Option<impl AsValue<V> + Copy>,
     ) -> Result<bool> {
-        self.store.writer()?.check_writable()?;
+        self.store.writer()?.log().check_writable()?;
         self.check_exists()?;
 
         // Each attempt of the transaction needs the key, but `impl AsKey` cannot be copied. The key

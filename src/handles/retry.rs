@@ -6,7 +6,7 @@
 //! Each stage holds up more writers than the one before:
 //!
 //! 1. The first attempt is optimistic, and blocks nobody.
-//! 2. Each later attempt runs under a [key lock](crate::store::writer). It claims the keys that the
+//! 2. Each later attempt runs under a [key lock](crate::store::write::writer). It claims the keys that the
 //!    earlier attempts have read and written, so that conflicting writes of this process wait.
 //! 3. If it still conflicts, the claim *escalates*. It is announced to the other nodes, so that
 //!    their writes wait too. If the attempts keep reading new keys, it also grows to their whole
@@ -18,10 +18,11 @@ use std::time::{Duration, Instant};
 
 use super::transaction::{OpenSnapshot, Transaction};
 use crate::store::Store;
-use crate::store::mutation::history::{ReadSet, WriteSet};
-use crate::store::mutation::key_locks::{Claim, TIME_LIMIT_MIN};
-use crate::store::mutation::{OnConflict, Write, closure, waiting};
-use crate::store::writer::{Appended, KeyLock, Reach, Writer};
+use crate::store::log::Appended;
+use crate::store::write::history::{ReadSet, WriteSet};
+use crate::store::write::key_locks::{Claim, TIME_LIMIT_MIN};
+use crate::store::write::writer::{KeyLock, Reach, Writer};
+use crate::store::write::{OnConflict, Write, closure, waiting};
 use crate::{Error, Result, StorageError};
 
 /// A conflict is reported after `ATTEMPTS_MAX` attempts, or after `OVERRUNS_MAX` attempts that
@@ -202,7 +203,7 @@ fn retry<T, E: From<Error>>(
         attempts.learn(&last, is_escalated);
         drop(last);
 
-        let is_announced = is_escalated && writer.is_replicated();
+        let is_announced = is_escalated && writer.log().is_replicated();
         let reach = if is_announced { Reach::AllNodes } else { Reach::ThisProcess };
 
         // Reuse the previous request if possible. `KeyLock::acquire` then blocks until no earlier

@@ -13,7 +13,7 @@ use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::store::cold_reads::Lookups;
-use crate::store::mutation::is_internal;
+use crate::store::write::is_internal;
 use crate::{
     AsKey, AsPrefix, Db, Error, Iter, KeyRange, KeyType, Keyspace, Position, Readable, Result,
     Value, ValueType, View,

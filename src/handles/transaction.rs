@@ -2,7 +2,7 @@
 //!
 //! A transaction keeps its writes twice: in a batch for the commit, and in an overlay through which
 //! it reads them. It also records the keys and ranges that it reads. The
-//! [`writer`](crate::store::writer) validates those, and explains why transactions are serializable
+//! [`writer`](crate::store::write::writer) validates those, and explains why transactions are serializable
 //! and do not starve.
 //!
 //! The writer compares the reads with its *history*, which has the keys of recent writes. A retry
@@ -30,13 +30,13 @@ use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::store::cold_reads::Lookups;
-#[cfg(feature = "typed")]
-use crate::store::mutation::command::Context;
-use crate::store::mutation::command::Obstacle;
-use crate::store::mutation::history::ReadSet;
-use crate::store::mutation::{OnConflict, Reads, Write, lock};
 #[cfg(feature = "replicated")]
 use crate::store::replicated_log::proof;
+#[cfg(feature = "typed")]
+use crate::store::write::command::Context;
+use crate::store::write::command::Obstacle;
+use crate::store::write::history::ReadSet;
+use crate::store::write::{OnConflict, Reads, Write, lock};
 use crate::{
     AsKey, AsPrefix, AsValue, Batch, Durability, Error, Iter, KeyRange, KeyType, Keyspace,
     Position, Readable, Result, Value, ValueType, View,

@@ -21,7 +21,7 @@ use strandline_disk::{
 use strandline_wal::Result as DiskResult;
 
 use crate::store::catch_up::Descriptors;
-use crate::store::mutation::lock;
+use crate::store::write::lock;
 
 const PAGE_LEN: usize = 4096;
 

@@ -25,7 +25,7 @@ use strandline_engine as engine;
 
 use crate::store::catch_up::{Descriptors, Progress, Tail};
 use crate::store::journal::{self, PageCache};
-use crate::store::writer::Log;
+use crate::store::log::Log;
 use crate::store::{Store, recover_local};
 use crate::{Error, Options, Result};
 use disk::CopyOnWrite;

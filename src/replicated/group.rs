@@ -6,9 +6,9 @@ use std::time::Duration;
 use strandline_node::{MemberRole, NodeId};
 
 use crate::store::Store;
-use crate::store::mutation::waiting::block_on;
 use crate::store::replicated_log::ReplicatedLog;
 use crate::store::replicated_log::host::Host;
+use crate::store::write::waiting::block_on;
 use crate::{Db, Position, Result, Snapshot};
 
 /// The Raft group behind a replicated [`Db`]: its members and its leader.

@@ -15,9 +15,9 @@ use strandline_node as node;
 use strandline_node::backup::{Layout, prepare_founder, replaying};
 
 use crate::store::is_of_node;
-use crate::store::mutation::INTERNAL_KEYSPACE;
 use crate::store::replicated_log::format::INTERNAL;
 use crate::store::replicated_log::handler::RequestHandler;
+use crate::store::write::INTERNAL_KEYSPACE;
 use crate::{Db, Error, Result};
 
 /// Adds the local store in `dir` to a node's options, if there is one with data.

@@ -12,14 +12,14 @@ use strandline_replication::cluster::{DEFAULT_DATABASE, RecoveryPlan};
 
 use super::local_data::bring_local_store;
 use super::{ModeChange, NodeOptions};
-use crate::store::mutation::lock;
-use crate::store::mutation::waiting::block_on;
+use crate::store::log::Log;
 use crate::store::replicated_log::ReplicatedLog;
 use crate::store::replicated_log::handler::RequestHandler;
 use crate::store::replicated_log::host::RealHost;
 use crate::store::replicated_log::preparation::PreparationService;
 use crate::store::replicated_log::proposer::Proposer;
-use crate::store::writer::Log;
+use crate::store::write::lock;
+use crate::store::write::waiting::block_on;
 use crate::store::{Lifecycle, Store};
 use crate::{Db, Error, Options, Position, Result};
 

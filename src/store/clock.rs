@@ -11,7 +11,7 @@
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::store::mutation::waiting;
+use crate::store::write::waiting;
 
 /// A lower bound for the store's time, which each command raises to its own time.
 ///

@@ -22,7 +22,7 @@ use strandline_disk::is_portable;
 use strandline_disk::pool::{Job, JobClass, Next};
 use strandline_engine::{self as engine, KeyspaceId, PointRead, View, Wanted};
 
-use super::mutation::lock;
+use super::write::lock;
 use crate::{Error, Result, Value};
 
 /// The most reads in the queue, including those whose futures were dropped. Further ones wait for

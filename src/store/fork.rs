@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, Once};
 
-use crate::store::mutation::lock;
+use crate::store::write::lock;
 
 /// The number of forks that lie between the process that first opened a store and this one.
 static FORKS: AtomicU64 = AtomicU64::new(0);

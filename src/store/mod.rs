@@ -11,9 +11,10 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`mutation`] | what a batch, transaction or command becomes, and how writes conflict and are grouped |
+//! | [`mod@write`] | the writer, which orders, validates and groups all writes |
 //! | [`queue`] | holds async writes until a background job commits them |
-//! | [`writer`] | orders and validates all writes, and appends them to the local or the replicated log |
+//! | [`log`] | appends writes to the local or the replicated log |
+//! | [`listeners`] | wakes the change feeds of a local store |
 //! | [`journal`] | copies unsynced writes to the page cache, so that they survive a killed process |
 //! | `replicated_log` | carries the writes of a replicated store through its Raft group |
 //! | [`cold_reads`] | runs the async reads that need the disk in background jobs |
@@ -28,11 +29,12 @@ pub(crate) mod clock;
 pub(crate) mod cold_reads;
 mod fork;
 pub(crate) mod journal;
-pub(crate) mod mutation;
+mod listeners;
+pub(crate) mod log;
 mod queue;
 #[cfg(feature = "replicated")]
 pub(crate) mod replicated_log;
-pub(crate) mod writer;
+pub(crate) mod write;
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
@@ -51,9 +53,10 @@ use self::clock::ClockWatch;
 use self::cold_reads::{ColdReads, Lookups};
 use self::fork::NotInherited;
 use self::journal::{Journal, PageCache};
-use self::mutation::{Action, Write, closure, lock, waiting};
+use self::log::Log;
 use self::queue::Queue;
-use self::writer::{Log, Writer};
+use self::write::writer::Writer;
+use self::write::{Action, Write, closure, lock, waiting};
 use crate::keys::losses::Losses;
 use crate::{Durability, Error, Options, Position, Result, Value};
 
@@ -179,7 +182,7 @@ impl Store {
     #[cfg(feature = "replicated")]
     pub(crate) fn replica(&self) -> Option<&crate::store::replicated_log::ReplicatedLog> {
         match &self.access {
-            Access::Writing { writer, .. } => writer.replica(),
+            Access::Writing { writer, .. } => writer.log().replica(),
             Access::Reading { .. } => None,
         }
     }
@@ -250,7 +253,7 @@ impl Store {
         let tail = progress.tail.take();
         progress.tail = tail.and_then(|tail| tail.follow(&*self.disk, &self.dir, current.engine()));
         if progress.tail.is_some() {
-            current.notify_listeners();
+            current.listeners().notify();
             return Ok(());
         }
 
@@ -271,7 +274,7 @@ impl Store {
         let old = std::mem::replace(&mut *lock(writer), new);
 
         // Change feeds are waiting on the old writer, and must move to the new one.
-        old.notify_listeners();
+        old.listeners().notify();
         Ok(())
     }
 
@@ -279,7 +282,7 @@ impl Store {
     pub(crate) async fn catch_up_async(&self) -> Result<()> {
         self.writer()?.machine().check_outside_command()?;
         #[cfg(feature = "replicated")]
-        if let Some(replica) = self.writer()?.replica() {
+        if let Some(replica) = self.writer()?.log().replica() {
             return replica.catch_up_async().await;
         }
         self.lifecycle.check()
@@ -455,7 +458,7 @@ impl Store {
             #[cfg(feature = "simulation")]
             Access::Writing { writer, .. } if self.is_in_cluster_test() => {
                 let appended = writer.append(write)?;
-                if let writer::Appended::Proposed(ticket) = &appended {
+                if let log::Appended::Proposed(ticket) = &appended {
                     ticket.finished().await;
                 }
                 writer.finish(appended)
@@ -505,7 +508,10 @@ impl Store {
     /// at intervals, so it may have acknowledged the last writes nevertheless.
     pub(crate) fn check_directory(&self) -> Result<()> {
         let path = engine::log_dir(&self.dir);
-        if self.is_simulated || !self.writer_unchecked().is_local() || self.disk.exists(&path)? {
+        if self.is_simulated
+            || !self.writer_unchecked().log().is_local()
+            || self.disk.exists(&path)?
+        {
             return Ok(());
         }
         Err(strandline_wal::Error::Vanished { path }.into())
@@ -539,7 +545,7 @@ impl Drop for Store {
 #[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
 fn not_inherited(writer: &Writer, dir: &Path) -> NotInherited {
     #[cfg(feature = "replicated")]
-    if let Some(host) = writer.replica().and_then(|replica| replica.host().real()) {
+    if let Some(host) = writer.log().replica().and_then(|replica| replica.host().real()) {
         let address = host.node().local_address();
         return NotInherited::new(host.group().id().log_dir(dir), Some(address));
     }

@@ -1,9 +1,8 @@
 //! The queue of async writes.
 //!
 //! Even an append can block, on backpressure or on a new WAL segment. A future therefore only
-//! queues its write, and a job of the shared thread pool commits it. The job works in *write
-//! groups*, as RocksDB does: it takes some writes, appends them all, and then waits for each, so
-//! that they share one fsync.
+//! queues its write, and a job of the shared thread pool commits it. In each *pass*, the job
+//! takes some writes, appends them all, and then waits for each, so that they share one fsync.
 //!
 //! The job takes the writes in the order of their submission, and a blocking write joins the queue
 //! if that is not empty. A write whose future was dropped therefore never takes effect after a
@@ -14,7 +13,7 @@
 //! for the pause of a large one.
 //!
 //! Dropping a future withdraws its write if the job has not taken it yet. The queue thus holds only
-//! the writes of live futures, plus one write group, and needs no other limit.
+//! the writes of live futures, plus those of one pass, and needs no other limit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -24,13 +23,13 @@ use std::time::Duration;
 use strandline_disk::pool::{self, JobClass, Next};
 use strandline_engine::Pause;
 
-use super::writer::Writer;
-use crate::store::mutation::{Write, lock};
+use super::write::writer::Writer;
+use crate::store::write::{Write, lock};
 use crate::{Error, MemoryReservation, Position, Result};
 
-/// A write group takes writes until it has this many of them, or this many bytes.
-const WRITE_GROUP_LEN: usize = 1024;
-const WRITE_GROUP_SIZE: usize = 4 << 20;
+/// A pass takes writes until it has this many of them, or this many bytes.
+const PASS_LEN: usize = 1024;
+const PASS_SIZE: usize = 4 << 20;
 
 pub(crate) struct Queue {
     writer: Arc<Writer>,
@@ -113,7 +112,7 @@ impl Queue {
         Ok(Submitted { queue: self, id, outcome })
     }
 
-    /// Refuses the queued writes and all later ones, and waits for the current write group.
+    /// Refuses the queued writes and all later ones, and waits for the current pass.
     pub(crate) fn stop(&self) {
         let stopped = Waiting { is_stopped: true, ..Waiting::default() };
         let Waiting { writes, committer, .. } =
@@ -135,14 +134,14 @@ impl Queue {
 
     fn run(&self) -> Next {
         let sleep = self.resolve_throttled();
-        let group = self.next_write_group();
-        if group.is_empty() {
+        let pass = self.take_pass();
+        if pass.is_empty() {
             return sleep.map_or(Next::WhenWoken, Next::After);
         }
 
-        // A panic must not end the job. The futures of this group learn of it when their channels
+        // A panic must not end the job. The futures of this pass learn of it when their channels
         // close.
-        let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.commit(group)));
+        let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.commit(pass)));
         Next::Now
     }
 
@@ -161,31 +160,31 @@ impl Queue {
         shortest
     }
 
-    fn next_write_group(&self) -> Vec<Queued> {
+    fn take_pass(&self) -> Vec<Queued> {
         let mut waiting = lock(&self.waiting);
-        let mut group = Vec::new();
+        let mut pass = Vec::new();
         let mut size = 0;
-        while group.len() < WRITE_GROUP_LEN
-            && size < WRITE_GROUP_SIZE
+        while pass.len() < PASS_LEN
+            && size < PASS_SIZE
             && let Some((_, queued)) = waiting.writes.pop_first()
         {
             size += queued.write.size();
-            group.push(queued);
+            pass.push(queued);
         }
-        group
+        pass
     }
 
-    fn commit(&self, group: Vec<Queued>) {
+    fn commit(&self, pass: Vec<Queued>) {
         // Append everything before waiting, so that it shares one fsync.
         let append = |queued: &Queued| self.writer.append(Arc::clone(&queued.write));
-        let appended: Vec<_> = group.iter().map(append).collect();
+        let appended: Vec<_> = pass.iter().map(append).collect();
 
         // Only now may blocking writes bypass the queue, because these writes have their places in
         // the log.
-        let unappended = self.unappended.fetch_sub(group.len(), Ordering::AcqRel);
-        assert!(unappended >= group.len(), "a write counts as queued until it is appended");
+        let unappended = self.unappended.fetch_sub(pass.len(), Ordering::AcqRel);
+        assert!(unappended >= pass.len(), "a write counts as queued until it is appended");
 
-        for (Queued { reply, write, _memory }, appended) in group.into_iter().zip(appended) {
+        for (Queued { reply, write, _memory }, appended) in pass.into_iter().zip(appended) {
             let outcome = appended.and_then(|appended| self.writer.finish(appended));
             let size = write.size();
             let is_empty = write.is_empty();

@@ -37,7 +37,7 @@ use strandline_disk::{Disk, SimulatedDisk};
 use crate::error::panic_message;
 use crate::store::cleaning::purge;
 use crate::store::journal::PageCache;
-use crate::store::mutation::lock;
+use crate::store::write::lock;
 use crate::store::{Store, check_exists};
 use crate::{Db, Options, Result, read_only};
 

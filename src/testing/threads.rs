@@ -16,7 +16,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::{TestDisk, resolve};
-use crate::store::mutation::lock;
+use crate::store::write::lock;
 
 /// The default timer slack of Linux, in nanoseconds. The marks follow it.
 const SLACK_DEFAULT: u32 = 50_000;

@@ -23,8 +23,8 @@ use std::sync::{Arc, Mutex};
 use strandline_engine::{KeyspaceId, Rename, Renaming, View};
 
 use crate::keys::layout::Layout;
-use crate::store::mutation::{Action, Write, is_internal, lock};
-use crate::store::writer::Writer;
+use crate::store::write::writer::Writer;
+use crate::store::write::{Action, Write, is_internal, lock};
 use crate::{Error, Result};
 
 /// The name of a temporary keyspace is `strandline.temporary.NODE.TOKEN.FUTURE_NAME.`, where the
@@ -82,7 +82,7 @@ pub(super) fn list(view: &View) -> Vec<(KeyspaceId, String, u64)> {
 /// call to mark them and a later one to drop them.
 pub(crate) fn discard(writer: &Writer) -> Result<()> {
     #[cfg(feature = "replicated")]
-    if let Some(replica) = writer.replica() {
+    if let Some(replica) = writer.log().replica() {
         // Until its earlier writes are visible, the job would find the same keyspaces and propose
         // the same writes again. Without a leader they would only wait for their timeout.
         let proposed = &writer.temporaries().proposed;
@@ -139,7 +139,7 @@ fn next_writes(writer: &Writer) -> Result<Vec<Arc<Write>>> {
 #[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
 pub(crate) fn own_node(writer: &Writer) -> u64 {
     #[cfg(feature = "replicated")]
-    if let Some(replica) = writer.replica() {
+    if let Some(replica) = writer.log().replica() {
         return replica.host().id().0;
     }
     LOCAL_NODE
@@ -150,7 +150,7 @@ pub(crate) fn own_node(writer: &Writer) -> u64 {
 #[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
 fn has_left(writer: &Writer, node: u64) -> bool {
     #[cfg(feature = "replicated")]
-    if let Some(replica) = writer.replica() {
+    if let Some(replica) = writer.log().replica() {
         let Some(host) = replica.host().real() else { return false };
         let node = strandline_node::NodeId(node);
         let status = host.group().status();

@@ -30,9 +30,10 @@ use super::purge::{self, STEP_ROWS, STEP_SIZE};
 use crate::keys::layout::{Layout, data_key, index_bounds, split_index_key};
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
-use crate::store::mutation::history::ReadSet;
-use crate::store::mutation::{Action, OnConflict, Write, lock};
-use crate::store::writer::{Appended, Writer};
+use crate::store::log::Appended;
+use crate::store::write::history::ReadSet;
+use crate::store::write::writer::Writer;
+use crate::store::write::{Action, OnConflict, Write, lock};
 use crate::{Error, Result};
 
 /// The job continues without its usual pause after a step that has removed this many rows.

@@ -30,9 +30,10 @@ use crate::keys::layout::{
 };
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
-use crate::store::mutation::history::ReadSet;
-use crate::store::mutation::{Action, OnConflict, Reads, Write};
-use crate::store::writer::{Appended, Writer};
+use crate::store::log::Appended;
+use crate::store::write::history::ReadSet;
+use crate::store::write::writer::Writer;
+use crate::store::write::{Action, OnConflict, Reads, Write};
 
 /// How often the job looks for expired keys.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -52,7 +53,7 @@ pub(crate) fn start(writer: &Arc<Writer>) -> Result<Job> {
     let job = Job::new(JobClass::Commit, slice)?;
     let view = writer.engine().view();
     let has_work = !expiring_keyspaces(&view).is_empty() || !abandoned::list(&view).is_empty();
-    if has_work || writer.is_replicated() {
+    if has_work || writer.log().is_replicated() {
         job.wake();
     }
     Ok(job)
@@ -62,17 +63,20 @@ pub(crate) fn start(writer: &Arc<Writer>) -> Result<Job> {
 /// report the errors of the store.
 fn run(writer: &Writer) -> Next {
     let _ = abandoned::discard(writer);
-    let next =
-        if writer.knows_time() { step(writer, writer.now_ms()).0 } else { Next::After(INTERVAL) };
+    let next = if writer.log().knows_time() {
+        step(writer, writer.now_ms()).0
+    } else {
+        Next::After(INTERVAL)
+    };
     if !orphans::step(writer) {
         return next;
     }
-    if writer.is_replicated() { Next::After(PAUSE) } else { Next::Now }
+    if writer.log().is_replicated() { Next::After(PAUSE) } else { Next::Now }
 }
 
 /// Deletes some keys that are due in each keyspace. Returns when to continue, and the first error.
 pub(crate) fn step(writer: &Writer, now_ms: u64) -> (Next, Result<()>) {
-    if !writer.is_leader() {
+    if !writer.log().is_leader() {
         return (Next::After(INTERVAL), Ok(()));
     }
     let keyspaces = writer.sweep().step(&writer.engine().view(), now_ms);
@@ -185,7 +189,7 @@ pub(super) fn transaction(
     assert!(!set.ranges().is_empty(), "a background deletion is validated against its reads");
     let reads = Reads {
         #[cfg(feature = "replicated")]
-        proof: match writer.replica() {
+        proof: match writer.log().replica() {
             Some(_) => crate::store::replicated_log::proof::prove(&set, snapshot)?,
             None => Vec::new(),
         },

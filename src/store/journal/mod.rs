@@ -44,7 +44,7 @@ use strandline_disk::{Disk, File, OpenMode, canary};
 use strandline_engine as engine;
 use strandline_engine::Index;
 
-use crate::store::mutation::lock;
+use crate::store::write::lock;
 use crate::{Error, Result, StorageError};
 
 /// The name of a file is this prefix, the version, the page cache, the salt, and a number.

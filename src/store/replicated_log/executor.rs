@@ -40,8 +40,8 @@ use super::format::{
 };
 use super::handler::{HandlerState, is_early};
 use crate::keys::overlay::Layered;
-use crate::store::mutation::command::{Context, Effect, Obstacle, PendingWrites};
-use crate::store::mutation::lock;
+use crate::store::write::command::{Context, Effect, Obstacle, PendingWrites};
+use crate::store::write::lock;
 
 /// For a larger batch, waiting for the commit takes less time than copying it into the overlay.
 const PREDICTED_LEN_MAX: usize = 1 << 20;

@@ -13,9 +13,9 @@ use strandline_node::NodeId;
 use strandline_replication::Request;
 
 use crate::keys::range::Bounds;
-use crate::store::mutation::command::Failure;
-use crate::store::mutation::history::ReadSet;
-use crate::store::mutation::key_locks::{Claim, LockId};
+use crate::store::write::command::Failure;
+use crate::store::write::history::ReadSet;
+use crate::store::write::key_locks::{Claim, LockId};
 use crate::{CommandError, Error};
 
 /// Opens a session that belongs to no node. Only earlier versions wrote this.

@@ -40,10 +40,10 @@ use super::proof::Proof;
 use super::recent::RecentWrites;
 use super::upkeep;
 use crate::keys::overlay::Overlay;
-use crate::store::mutation::command::MachineSlot;
-use crate::store::mutation::history::WriteSet;
-use crate::store::mutation::key_locks::{Claim, KeyLocks, LockId};
-use crate::store::mutation::{INTERNAL_KEYSPACE, lock};
+use crate::store::write::command::MachineSlot;
+use crate::store::write::history::WriteSet;
+use crate::store::write::key_locks::{Claim, KeyLocks, LockId};
+use crate::store::write::{INTERNAL_KEYSPACE, lock};
 
 /// The saved state is this magic, the latest time of a command, and the table of sessions. Version 1
 /// had no time.
@@ -400,7 +400,7 @@ pub(super) mod tests {
     use crate::keys::layout::Deadline;
     use crate::keys::overlay::Layered;
     use crate::keys::range::Bounds;
-    use crate::store::mutation::history::ReadSet;
+    use crate::store::write::history::ReadSet;
 
     const NOW_MS: u64 = 1000;
 

@@ -3,7 +3,6 @@
 //! The proposer submits writes through it, reads use it to wait until the replica is current, and
 //! feeds to wait for commits and elections.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,9 +13,8 @@ use strandline_node::{GroupHandle, Node, NodeId, Refusal, Waiter};
 use strandline_replication::group::Delay;
 
 use super::format::Reply;
+use crate::store::log::Wait;
 use crate::{Error, Leadership, Result};
-
-pub(crate) type Wait<'a, T = ()> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The Raft node below a store. Most methods stand for those of [`GroupHandle`]. A cluster test
 /// replaces the node by a simulated one.

@@ -6,7 +6,7 @@
 //!
 //! The ingesting node makes two kinds of request to each replica that holds data:
 //!
-//! 1. It reserves the [disk space](crate::store::mutation::ingestion_space) for the tables. If a
+//! 1. It reserves the [disk space](crate::store::write::ingestion_space) for the tables. If a
 //!    replica lacks that, the ingestion fails.
 //! 2. It asks the replica to write the tables, and polls until that is done. Applying the entry
 //!    then delays no other write.
@@ -24,9 +24,9 @@ use strandline_node::{GroupId, MemberRole, Node, NodeId, service};
 
 use super::format::Input;
 use super::host::RealHost;
-use crate::store::mutation::ingestion_space::{IngestionSpace, Offer, Staged};
-use crate::store::mutation::lock;
-use crate::store::mutation::waiting::block_on;
+use crate::store::write::ingestion_space::{IngestionSpace, Offer, Staged};
+use crate::store::write::lock;
+use crate::store::write::waiting::block_on;
 use crate::{Error, Result, StorageError};
 
 /// The interval at which the replicas are asked whether they have their tables.

@@ -24,7 +24,7 @@ use super::format::{Input, encode_ranges, length, malformed, put_bytes};
 use crate::keys::layout::Deadline;
 use crate::keys::overlay::{Layered, Overlay};
 use crate::keys::range::Bounds;
-use crate::store::mutation::history::ReadSet;
+use crate::store::write::history::ReadSet;
 
 /// A longer list of reads is replaced by one range for each keyspace. The whole proof must fit into
 /// the 12 MiB by which a record of the WAL can exceed a batch.

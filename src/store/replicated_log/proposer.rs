@@ -46,8 +46,8 @@ use super::host::Host;
 use super::session::{Session, Setback};
 use super::upkeep::Schedule;
 use crate::keys::layout::Layout;
-use crate::store::mutation::waiting::{self, block_on};
-use crate::store::mutation::{Action, Write, lock};
+use crate::store::write::waiting::{self, block_on};
+use crate::store::write::{Action, Write, lock};
 use crate::{CommandError, Error, Leadership, Position, Result};
 
 /// An attempt takes further writes only while it stays below this many bytes.

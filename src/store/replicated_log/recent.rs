@@ -14,7 +14,7 @@ use strandline_disk::canary;
 use strandline_engine::Index;
 
 use super::proof::Proof;
-use crate::store::mutation::history::WriteSet;
+use crate::store::write::history::WriteSet;
 
 /// The memory for the recorded keys, in bytes. A `WriteSet` holds those of one write.
 const SIZE_MAX: usize = 16 << 20;

@@ -15,10 +15,11 @@ use strandline_replication::group::Application;
 use super::format::{Body, INTERNAL, Outcome, body_of, decode_request, request_prefix};
 use super::handler::tests::Log;
 use super::handler::{HandlerState, RequestHandler};
-use super::host::{Host, RealHost, Wait};
+use super::host::{Host, RealHost};
 use super::proposer::{Proposer, Ticket};
-use crate::store::mutation::command::{self, Command};
-use crate::store::mutation::{Action, Write, lock};
+use crate::store::log::Wait;
+use crate::store::write::command::{self, Command};
+use crate::store::write::{Action, Write, lock};
 use crate::{CommandError, Error, Leadership, Result};
 
 const HOUR_MS: u64 = 3_600_000;

@@ -32,11 +32,11 @@ use strandline_simulation::world::violation::{CheckResult, Checker, Violation, e
 use super::history::History;
 use super::program::{CLIENTS_PER_NODE, Run};
 use super::report::Report;
-use crate::store::mutation::command::Failure;
-use crate::store::mutation::lock;
 use crate::store::replicated_log::format::{Body, Outcome, Reply, body_of, decode_failure};
 use crate::store::replicated_log::handler::RequestHandler;
 use crate::store::replicated_log::proof::Proof;
+use crate::store::write::command::Failure;
+use crate::store::write::lock;
 use crate::{CommandError, Error, Machine, Result};
 
 /// The history shows this many characters of a command or a reply.

@@ -24,9 +24,10 @@ use strandline_simulation::world::time::{Clock, Time};
 
 use super::audit::ProcessId;
 use super::program::Run;
-use crate::store::mutation::lock;
+use crate::store::log::Wait;
 use crate::store::replicated_log::format::Reply;
-use crate::store::replicated_log::host::{Host, RealHost, Wait};
+use crate::store::replicated_log::host::{Host, RealHost};
+use crate::store::write::lock;
 use crate::{Error, Leadership, Result};
 
 /// The pause before a read that met an election is repeated.

@@ -20,9 +20,9 @@ use strandline_simulation::world::violation::{CheckResult, Checker, Violation};
 
 use super::audit::{Audit, Types};
 use super::host::SimulatedHost;
-use crate::store::mutation::lock;
-use crate::store::mutation::waiting::sleep;
 use crate::store::replicated_log::host::Host;
+use crate::store::write::lock;
+use crate::store::write::waiting::sleep;
 use crate::testing::Stop;
 use crate::{Db, Machine, MachineHandle};
 

@@ -34,11 +34,11 @@ use super::program::{CLIENTS_PER_NODE, Duty, Instance, Program, Run};
 use super::report::Report;
 use crate::error::panic_message;
 use crate::store::Store;
-use crate::store::mutation::lock;
+use crate::store::log::Log;
 use crate::store::replicated_log::ReplicatedLog;
 use crate::store::replicated_log::handler::{HandlerState, RequestHandler};
 use crate::store::replicated_log::proposer::Proposer;
-use crate::store::writer::Log;
+use crate::store::write::lock;
 use crate::testing::Stop;
 use crate::{Db, Options};
 

@@ -18,7 +18,7 @@ use strandline_simulation::scheduler::Scheduler;
 use strandline_wal::Wal;
 
 use crate::Result;
-use crate::store::mutation::lock;
+use crate::store::write::lock;
 
 /// A sync starts early once this many bytes wait for it. The WAL can then reuse its buffers and the
 /// journal its pages, whereas new memory would make writes wait for page faults.

@@ -1,13 +1,15 @@
-//! The types that describe a write on its way to the log.
+//! The path of a write to the log, and the types that describe it.
 //!
 //! Every batch, transaction, command and change of keyspaces becomes a [`Write`].
 //!
 //! | module | purpose |
 //! |---|---|
+//! | [`writer`] | orders and validates all writes, and appends them to the log |
 //! | [`history`] | the keys of recent writes, against which transactions are validated |
 //! | [`groups`] | lets one thread commit the small writes of several |
 //! | [`key_locks`] | the locks on keys, with a time limit, that keep a transaction from starving |
 //! | [`command`] | the commands of a program's state machine, and the pending writes that they read |
+//! | `local_commands` | runs those commands in a store without replication |
 //! | `closure` | whether the current thread is inside the closure of a transaction |
 //! | `ingestion_space` | reserves the disk space for an ingestion |
 //! | [`waiting`] | the periodic sync, and blocking that also works in a simulation |
@@ -31,7 +33,9 @@ pub(crate) mod groups;
 pub(crate) mod history;
 pub(crate) mod ingestion_space;
 pub(crate) mod key_locks;
+mod local_commands;
 pub(crate) mod waiting;
+pub(crate) mod writer;
 
 /// The keyspace in which a replicated store keeps its own records. Programs never see it.
 pub(crate) const INTERNAL_KEYSPACE: &str = "strandline.internal";
