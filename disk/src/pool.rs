@@ -71,13 +71,16 @@ const CLASSES: [JobClass; 7] = [
     JobClass::Compaction,
 ];
 
+/// Returns the number of cores that the process could use when this was first called.
+pub fn cores() -> usize {
+    static CORES: OnceLock<usize> = OnceLock::new();
+    *CORES.get_or_init(|| std::thread::available_parallelism().map_or(1, usize::from))
+}
+
 impl JobClass {
     /// Returns how many slices of this class run at a time, which depends on the number of cores.
     pub fn width(self) -> usize {
-        static CORES: OnceLock<usize> = OnceLock::new();
-        let cores =
-            *CORES.get_or_init(|| std::thread::available_parallelism().map_or(1, usize::from));
-
+        let cores = cores();
         match self {
             JobClass::Tick => 1,
             JobClass::Dedicated => usize::MAX,

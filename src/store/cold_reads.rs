@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use async_channel::{Receiver, Sender, TrySendError};
 use event_listener::Event;
 use strandline_disk::is_portable;
-use strandline_disk::pool::{Job, JobClass, Next};
+use strandline_disk::pool::{Job, JobClass, Next, cores};
 use strandline_engine::{self as engine, KeyspaceId, PointRead, View, Wanted};
 
 use super::write::lock;
@@ -29,11 +29,13 @@ use crate::{Error, Result, Value};
 /// room.
 const QUEUED_MAX: usize = 1024;
 
-/// The number of jobs. While some wait for their reads, the others start those that came later.
-const JOBS: usize = 4;
+/// The fewest jobs. While some wait for their reads, the others start those that came later. A
+/// machine with more cores gets a job for each, because a job also verifies and decompresses the
+/// blocks that it has read.
+const JOBS_MIN: usize = 4;
 
-/// The number of jobs on a system on which a thread can have only one read in flight.
-const PORTABLE_JOBS: usize = 16;
+/// The fewest jobs on a system on which a thread can have only one read in flight.
+const PORTABLE_JOBS_MIN: usize = 16;
 
 type Outcome = engine::Result<Option<Value>>;
 
@@ -83,7 +85,7 @@ struct Shared {
 
 impl ColdReads {
     pub(super) fn new() -> Self {
-        let count = if is_portable() { PORTABLE_JOBS } else { JOBS };
+        let count = cores().max(if is_portable() { PORTABLE_JOBS_MIN } else { JOBS_MIN });
         let (sender, requests) = async_channel::bounded(QUEUED_MAX);
         Self {
             requests: sender,
