@@ -233,8 +233,9 @@ impl Leadership {
             return Some(best);
         }
 
-        let other = status
-            .successor_among(|peer| keeps_up(peer) && !peer.is_disk_full && !is_avoided(peer.id));
+        let other = status.successor_among(|peer| {
+            keeps_up(peer, status) && !peer.is_disk_full && !is_avoided(peer.id)
+        });
         Some(other.map_or(best, |peer| peer.id))
     }
 }

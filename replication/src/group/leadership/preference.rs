@@ -93,7 +93,7 @@ impl Preference {
     ) -> Option<MapChange> {
         let plan = map.groups.get(&self.group)?;
         self.failures.set_preferred(plan.preferred_leader);
-        for peer in status.peers.iter().filter(|peer| !keeps_up(peer)) {
+        for peer in status.peers.iter().filter(|peer| !keeps_up(peer, status)) {
             self.failures.note_unhealthy(NodeId::hosting(peer.id));
         }
 
@@ -177,7 +177,7 @@ impl Preference {
             let id = plan.placement_on(node)?.replica;
             let peer = status.peers.iter().find(|peer| peer.id == id)?;
             let is_fit = peer.role == MemberRole::Voter && !peer.is_disk_full;
-            (is_fit && is_caught_up(peer)).then_some((id, reason))
+            (is_fit && is_caught_up(peer, status)).then_some((id, reason))
         })?;
 
         // Without a majority of the acceptors, which decide the map, the map may have missed a

@@ -24,8 +24,8 @@ use crate::{
     Index, Member, MemberRole, MembershipChange, PeerState, PeerStatus, ReplicaId, Status,
 };
 
-/// A learner can be promoted if it lags by at most this many entries. Under load the lag is never
-/// 0.
+/// A learner can be promoted if it lacks at most this many committed entries. Under load the lag is
+/// never 0. Uncommitted entries do not count, because a healthy peer lacks all that are in flight.
 const LAG_ENTRIES_MAX: u64 = 4096;
 
 /// A peer that lacks an entry of this age does not keep up, as when its disk stalls.
@@ -41,16 +41,16 @@ pub(super) enum Step {
 }
 
 /// Whether a peer could vote or lead without delaying writes.
-pub(in crate::group) fn is_caught_up(peer: &PeerStatus) -> bool {
+pub(in crate::group) fn is_caught_up(peer: &PeerStatus, leader: &Status) -> bool {
     is_healthy(peer)
         && !peer.is_corrupt
         && peer.state == PeerState::Replicating
-        && peer.lag_entries <= LAG_ENTRIES_MAX
+        && leader.committed.0.saturating_sub(peer.matched.0) <= LAG_ENTRIES_MAX
 }
 
 /// Whether a peer is caught up, and lacks no old entry either.
-pub(in crate::group) fn keeps_up(peer: &PeerStatus) -> bool {
-    is_caught_up(peer) && peer.lag_ticks <= LAG_TICKS_MAX
+pub(in crate::group) fn keeps_up(peer: &PeerStatus, leader: &Status) -> bool {
+    is_caught_up(peer, leader) && peer.lag_ticks <= LAG_TICKS_MAX
 }
 
 fn is_healthy(peer: &PeerStatus) -> bool {
@@ -95,7 +95,9 @@ fn change_voters(plan: &GroupPlan, status: &Status, suspected: &BTreeSet<NodeId>
     for placement in &plan.replicas {
         let id = placement.replica;
         match status.membership.get(id).map(|member| member.role) {
-            Some(MemberRole::Learner) if peer(id).is_some_and(is_caught_up) => {
+            Some(MemberRole::Learner)
+                if peer(id).is_some_and(|peer| is_caught_up(peer, status)) =>
+            {
                 promoted.push(Member { id, role: MemberRole::Voter });
             }
             // Every wanted data replica is a member by now, so this one is a witness.
@@ -125,7 +127,7 @@ fn change_voters(plan: &GroupPlan, status: &Status, suspected: &BTreeSet<NodeId>
 
     if promoted.is_empty() && unwanted.is_empty() {
         let may_lead = |peer: &&PeerStatus| {
-            peer.role == MemberRole::Voter && plan.wants(peer.id) && is_caught_up(peer)
+            peer.role == MemberRole::Voter && plan.wants(peer.id) && is_caught_up(peer, status)
         };
         let successor = status.peers.iter().filter(may_lead).max_by_key(|peer| peer.matched);
         return successor.filter(|_| must_resign).map(|peer| Step::Transfer(peer.id));

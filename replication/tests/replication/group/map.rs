@@ -82,6 +82,32 @@ fn a_leader_that_is_removed_transfers_leadership_first() {
     assert_eq!(groups.status(1).participation, Participation::Fenced);
 }
 
+/// A process of the library can have more entries in flight than a peer may lag by.
+#[test]
+fn a_learner_is_promoted_while_thousands_of_entries_are_in_flight() {
+    let mut groups = Groups::start_with(3, &[], Default::default(), |options| {
+        options.uncommitted_len_max = 1 << 20;
+    });
+    groups.transfer(1);
+    groups.add(4);
+    let has_learner_with_log = |groups: &Groups| {
+        groups.status(1).peers.iter().any(|peer| !peer.role.votes() && peer.matched.0 > 0)
+    };
+    while !has_learner_with_log(&groups) {
+        groups.advance();
+    }
+
+    groups.deliver_all();
+    groups.propose(1, &[&b"key"[..]; 5000]);
+    assert!(has_learner_with_log(&groups) && !groups.status(1).is_changing);
+
+    // The leader reviews its peers once in five ticks.
+    for _ in 0..5 {
+        groups.step(1, Input::Tick);
+    }
+    assert!(groups.status(1).is_changing);
+}
+
 /// The leader fails for good after each message in turn, while it promotes the learner 4 to a
 /// voter. `settle` panics unless the others elect a leader and finish the promotion.
 #[test]
