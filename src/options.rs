@@ -152,9 +152,9 @@ impl Options {
     /// Makes the store one replica of a [replicated store](crate::replicated). Needs the feature
     /// `replicated`.
     ///
-    /// Each replica keeps the latest replies to every node, to answer retries. They take a few MiB
-    /// for each node at most. They are removed when the node closes the store or writes after a
-    /// restart, or once it has not written for two hours while others have.
+    /// Each replica keeps the replies to every node's commands in flight, to answer retries, and up
+    /// to about 1 MiB of earlier ones. They are removed when the node closes the store or writes
+    /// after a restart, or once it has not written for two hours while others have.
     #[cfg(feature = "replicated")]
     pub fn replicated(mut self, node: crate::replicated::NodeOptions) -> Self {
         self.node = Some(node);

@@ -141,6 +141,12 @@ impl MemoryBudget {
         self.0.blocks.reserve(bytes)
     }
 
+    /// Returns the bytes that each store may use for one kind of write buffer, such as that of its
+    /// WAL: `limit / 8 / number of open stores`.
+    pub fn buffer_share(&self) -> usize {
+        self.0.wal_share.load(Ordering::Relaxed)
+    }
+
     /// Returns the shared block cache.
     pub(crate) fn blocks(&self) -> Arc<SharedBlocks> {
         Arc::clone(&self.0.blocks)

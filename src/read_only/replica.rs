@@ -34,7 +34,8 @@ pub(super) fn recover(
     let engine = engine::Engine::open_with(disk, path, options.engine.clone(), Box::new(machine))?;
     engine.check_running()?;
 
-    // Every write leaves an internal row. A replica without data must not pass for an empty store.
+    // The session of every writer leaves an internal row.
+    // A replica without data must not pass for an empty store.
     let has_data = engine.view().range(INTERNAL, Range::all()).next().transpose()?.is_some();
     if has_data { Ok(engine) } else { Err(not_found()) }
 }

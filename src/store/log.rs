@@ -7,7 +7,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use strandline_engine as engine;
 use strandline_engine::{Engine, Index};
@@ -15,7 +15,7 @@ use strandline_engine::{Engine, Index};
 use super::journal::Journal;
 use super::listeners::Listeners;
 #[cfg(feature = "replicated")]
-use super::replicated_log::{ReplicatedLog, proposer::Ticket};
+use super::replicated_log::{ReplicatedLog, proposer::Ticket, window};
 use super::write::command::MachineSlot;
 use super::write::key_locks::{Claim, KeyLocks, LockId};
 use super::write::{Action, Reads, Write};
@@ -56,6 +56,19 @@ pub(crate) enum Appended {
     },
     /// The write is already visible and durable.
     Finished(Position),
+}
+
+impl Appended {
+    /// Returns the sequence number of the write that must be visible before this one finishes.
+    pub(super) fn awaited(&self) -> Option<u64> {
+        match self {
+            Self::Local(index, _) => Some(index.0),
+            #[cfg(feature = "replicated")]
+            Self::Proposed(ticket) => Some(ticket.sequence()),
+            Self::Unneeded { wait_for } | Self::Conflict { wait_for } => *wait_for,
+            Self::Finished(_) => None,
+        }
+    }
 }
 
 impl Log {
@@ -195,6 +208,54 @@ impl Log {
         #[cfg(feature = "replicated")]
         if let Self::Replicated(replica) = self {
             replica.proposer().send();
+        }
+    }
+
+    /// Has the writes up to `sequence` replicated and made visible, although no thread waits for
+    /// them. A local log cannot do that, because its writers sync it themselves.
+    #[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
+    pub(super) fn finish_in_background(&self, sequence: u64) {
+        self.send_proposals();
+        #[cfg(feature = "replicated")]
+        if let Self::Replicated(replica) = self {
+            replica.proposer().settle_in_background(sequence);
+        }
+    }
+
+    /// Sets the function that is called when such writes have become visible.
+    #[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
+    pub(super) fn on_finished(&self, wake: impl Fn() + Send + Sync + 'static) {
+        #[cfg(feature = "replicated")]
+        if let Self::Replicated(replica) = self {
+            replica.proposer().on_settled(Box::new(wake));
+        }
+    }
+
+    /// Returns the most bytes of writes that may be in flight, as [`cost`](Self::cost) counts them.
+    pub(super) fn window_size(&self) -> usize {
+        match self {
+            #[cfg(feature = "replicated")]
+            Self::Replicated(replica) => replica.host().window_size(),
+            _ => usize::MAX,
+        }
+    }
+
+    /// Returns the memory that a write takes while it is in flight, in bytes.
+    pub(super) fn cost(&self, write: &Write) -> usize {
+        match self {
+            #[cfg(feature = "replicated")]
+            Self::Replicated(_) => window::cost(write),
+            _ => write.size(),
+        }
+    }
+
+    /// Returns a time and an error, if the writes that have waited for room since before that time
+    /// should fail.
+    pub(super) fn overdue(&self) -> Option<(Instant, Error)> {
+        match self {
+            #[cfg(feature = "replicated")]
+            Self::Replicated(replica) => replica.proposer().overdue(),
+            _ => None,
         }
     }
 

@@ -457,8 +457,8 @@ impl Store {
         match &self.access {
             #[cfg(feature = "simulation")]
             Access::Writing { writer, .. } if self.is_in_cluster_test() => {
-                let appended = writer.append(write)?;
-                if let log::Appended::Proposed(ticket) = &appended {
+                let mut appended = writer.append(write)?;
+                if let log::Appended::Proposed(ticket) = &mut appended {
                     ticket.finished().await;
                 }
                 writer.finish(appended)

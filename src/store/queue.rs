@@ -1,29 +1,39 @@
 //! The queue of async writes.
 //!
 //! Even an append can block, on backpressure or on a new WAL segment. A future therefore only
-//! queues its write, and a job of the shared thread pool commits it. In each *pass*, the job
-//! takes some writes, appends them all, and then waits for each, so that they share one fsync.
+//! queues its write, and a job of the shared thread pool commits it. In each *pass*, the job takes
+//! some writes and appends them all. The next step depends on the store:
+//!
+//! - In a local store, the job waits for those writes, which share one fsync.
+//! - In a replicated store, they stay *in flight* while the job goes on to the next pass. A
+//!   second job, the *resolver*, passes the outcomes to the futures as the writes become visible.
+//!   It therefore does not matter to them if a later append blocks.
 //!
 //! The job takes the writes in the order of their submission, and a blocking write joins the queue
 //! if that is not empty. A write whose future was dropped therefore never takes effect after a
 //! later one.
 //!
-//! When the engine throttles writers, each write owes a pause that depends on its size. The job
-//! delays the write's reply by that pause. It never sleeps itself, so a small write does not wait
-//! for the pause of a large one.
+//! When the engine throttles writers, each write owes a pause that depends on its size. The
+//! resolver delays the write's reply by that pause. It never sleeps itself, so a small write does
+//! not wait for the pause of a large one.
 //!
-//! Dropping a future withdraws its write if the job has not taken it yet. The queue thus holds only
-//! the writes of live futures, plus those of one pass, and needs no other limit.
+//! Dropping a future withdraws its write if the job has not taken it yet, and the job takes none
+//! while those in flight fill the log's window. The queue thus holds only the writes of live
+//! futures, plus one pass or one window, and needs no other limit.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
 
+use futures_channel::oneshot;
 use strandline_disk::pool::{self, JobClass, Next};
 use strandline_engine::Pause;
 
+use super::log::Appended;
 use super::write::writer::Writer;
+use crate::store::write::waiting::block_on;
 use crate::store::write::{Write, lock};
 use crate::{Error, MemoryReservation, Position, Result};
 
@@ -36,29 +46,47 @@ pub(crate) struct Queue {
     waiting: Mutex<Waiting>,
     /// The writes that were submitted, and neither appended nor withdrawn.
     unappended: AtomicUsize,
+    in_flight: Mutex<InFlight>,
     throttled: Mutex<Vec<Throttled>>,
+    /// The first write creates them, under the lock of `waiting`.
+    jobs: OnceLock<Jobs>,
+}
+
+struct Jobs {
+    committer: pool::Job,
+    resolver: Arc<pool::Job>,
+}
+
+/// The writes that are appended to a replicated log, and wait for their outcome.
+#[derive(Default)]
+struct InFlight {
+    /// In the order in which they were appended.
+    writes: VecDeque<(Queued, Appended)>,
+    /// The sum of their costs.
+    cost: usize,
 }
 
 /// A committed write whose future is resolved after its pause.
 struct Throttled {
     pause: Pause,
     position: Position,
-    reply: async_channel::Sender<Result<Position>>,
+    reply: oneshot::Sender<Result<Position>>,
 }
 
 #[derive(Default)]
 struct Waiting {
     writes: BTreeMap<u64, Queued>,
     last_id: u64,
-    /// The job that commits the writes. The first write creates it.
-    committer: Option<pool::Job>,
     is_stopped: bool,
 }
 
 struct Queued {
     write: Arc<Write>,
-    reply: async_channel::Sender<Result<Position>>,
-    _memory: Option<MemoryReservation>,
+    reply: oneshot::Sender<Result<Position>>,
+    submitted: Instant,
+    /// The bytes of the log's window that the write takes.
+    cost: usize,
+    memory: Option<MemoryReservation>,
 }
 
 impl Queue {
@@ -67,7 +95,9 @@ impl Queue {
             writer,
             waiting: Mutex::default(),
             unappended: 0.into(),
+            in_flight: Mutex::default(),
             throttled: Mutex::default(),
+            jobs: OnceLock::new(),
         }
     }
 
@@ -85,98 +115,134 @@ impl Queue {
             return Err(Error::Conflict);
         }
 
-        let budget = self.writer.engine().memory_budget();
-        let _memory = budget.map(|budget| budget.reserve(write.size()));
-        let (reply, outcome) = async_channel::bounded(1);
+        let memory = self.reserve(write.size());
+        let cost = self.writer.log().cost(&write);
+        let (reply, outcome) = oneshot::channel();
+        let queued = Queued { write, reply, submitted: Instant::now(), cost, memory };
 
         let mut waiting = lock(&self.waiting);
         if waiting.is_stopped {
             return Err(Error::Closed);
         }
-        let committer = match &mut waiting.committer {
-            Some(committer) => committer,
-            none => {
-                let queue = Arc::downgrade(self);
-                let slice = move || queue.upgrade().map_or(Next::WhenWoken, |queue| queue.run());
-                none.insert(pool::Job::new(JobClass::Commit, slice)?)
-            }
-        };
+        if self.jobs.get().is_none() {
+            let jobs = self.start_jobs()?;
+            self.jobs.get_or_init(|| jobs);
+        }
 
-        // The job needs the lock that is held here, so it cannot miss the write below.
-        committer.wake();
+        // The job needs the lock that is held here, so it cannot miss the write below. If other
+        // writes are waiting, it will run again for those.
+        if waiting.writes.is_empty() {
+            self.jobs().committer.wake();
+        }
 
         waiting.last_id += 1;
         let id = waiting.last_id;
-        waiting.writes.insert(id, Queued { write, reply, _memory });
+        waiting.writes.insert(id, queued);
         self.unappended.fetch_add(1, Ordering::AcqRel);
         Ok(Submitted { queue: self, id, outcome })
     }
 
-    /// Refuses the queued writes and all later ones, and waits for the current pass.
+    fn start_jobs(self: &Arc<Self>) -> Result<Jobs> {
+        let job = |run: fn(&Self) -> Next| {
+            let queue = Arc::downgrade(self);
+            pool::Job::new(JobClass::Commit, move || {
+                // A panic must not end the job. The futures of the writes that it had taken learn
+                // of it when their channels close.
+                let run = || queue.upgrade().map_or(Next::WhenWoken, |queue| run(&queue));
+                catch_unwind(AssertUnwindSafe(run)).unwrap_or(Next::Now)
+            })
+        };
+        let jobs = Jobs {
+            committer: job(Self::commit_pass)?,
+            resolver: Arc::new(job(Self::resolve_ready)?),
+        };
+
+        let resolver = Arc::clone(&jobs.resolver);
+        self.writer.log().on_finished(move || resolver.wake());
+        Ok(jobs)
+    }
+
+    fn jobs(&self) -> &Jobs {
+        self.jobs.get().expect("the first write has created the jobs")
+    }
+
+    fn reserve(&self, len: usize) -> Option<MemoryReservation> {
+        self.writer.engine().memory_budget().map(|budget| budget.reserve(len))
+    }
+
+    /// Refuses the queued writes and all later ones, and waits for those that are appended.
     pub(crate) fn stop(&self) {
         let stopped = Waiting { is_stopped: true, ..Waiting::default() };
-        let Waiting { writes, committer, .. } =
-            std::mem::replace(&mut *lock(&self.waiting), stopped);
+        let Waiting { writes, .. } = std::mem::replace(&mut *lock(&self.waiting), stopped);
         self.unappended.fetch_sub(writes.len(), Ordering::AcqRel);
 
         for queued in writes.into_values() {
-            let _ = queued.reply.try_send(Err(Error::Closed));
+            answer(queued.reply, Err(Error::Closed));
         }
-        if let Some(committer) = committer {
+        if let Some(Jobs { committer, resolver }) = self.jobs.get() {
             committer.stop();
+            resolver.stop();
+        }
+
+        let in_flight = std::mem::take(&mut *lock(&self.in_flight));
+        for (queued, appended) in in_flight.writes {
+            self.resolve(queued, Ok(appended));
         }
 
         // These writes are committed, so they succeed without the rest of their pause.
         for Throttled { position, reply, .. } in lock(&self.throttled).drain(..) {
-            let _ = reply.try_send(Ok(position));
+            answer(reply, Ok(position));
         }
-    }
-
-    fn run(&self) -> Next {
-        let sleep = self.resolve_throttled();
-        let pass = self.take_pass();
-        if pass.is_empty() {
-            return sleep.map_or(Next::WhenWoken, Next::After);
-        }
-
-        // A panic must not end the job. The futures of this pass learn of it when their channels
-        // close.
-        let _ = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.commit(pass)));
-        Next::Now
     }
 
     /// Resolves the futures whose pause is over. Returns the time until the next one must be
     /// checked.
     fn resolve_throttled(&self) -> Option<Duration> {
         let mut shortest = None;
-        lock(&self.throttled).retain_mut(|Throttled { pause, position, reply }| {
-            let sleep = if reply.is_closed() { None } else { pause.next_sleep() };
-            if sleep.is_none() {
-                let _ = reply.try_send(Ok(*position));
-            }
+        let is_over = |Throttled { pause, reply, .. }: &mut Throttled| {
+            let sleep = if reply.is_canceled() { None } else { pause.next_sleep() };
             shortest = shortest.into_iter().chain(sleep).min();
-            sleep.is_some()
-        });
+            sleep.is_none()
+        };
+
+        let over: Vec<_> = lock(&self.throttled).extract_if(.., is_over).collect();
+        for Throttled { position, reply, .. } in over {
+            answer(reply, Ok(position));
+        }
         shortest
     }
 
     fn take_pass(&self) -> Vec<Queued> {
+        let window_size = self.writer.log().window_size();
+        let room = window_size.saturating_sub(lock(&self.in_flight).cost);
+
         let mut waiting = lock(&self.waiting);
         let mut pass = Vec::new();
-        let mut size = 0;
+        let mut cost = 0;
         while pass.len() < PASS_LEN
-            && size < PASS_SIZE
+            && cost < room.min(PASS_SIZE)
             && let Some((_, queued)) = waiting.writes.pop_first()
         {
-            size += queued.write.size();
+            cost += queued.cost;
             pass.push(queued);
         }
         pass
     }
 
-    fn commit(&self, pass: Vec<Queued>) {
+    /// Appends the writes of a pass, and resolves those that need not stay in flight.
+    fn commit_pass(&self) -> Next {
+        let pass = self.take_pass();
+        if pass.is_empty() {
+            return Next::WhenWoken;
+        }
+
         // Append everything before waiting, so that it shares one fsync.
-        let append = |queued: &Queued| self.writer.append(Arc::clone(&queued.write));
+        let log = self.writer.log();
+        let overdue = log.overdue();
+        let append = |queued: &Queued| match &overdue {
+            Some((before, error)) if queued.submitted < *before => Err(error.clone()),
+            _ => self.writer.append(Arc::clone(&queued.write)),
+        };
         let appended: Vec<_> = pass.iter().map(append).collect();
 
         // Only now may blocking writes bypass the queue, because these writes have their places in
@@ -184,39 +250,105 @@ impl Queue {
         let unappended = self.unappended.fetch_sub(pass.len(), Ordering::AcqRel);
         assert!(unappended >= pass.len(), "a write counts as queued until it is appended");
 
-        for (Queued { reply, write, _memory }, appended) in pass.into_iter().zip(appended) {
-            let outcome = appended.and_then(|appended| self.writer.finish(appended));
-            let size = write.size();
-            let is_empty = write.is_empty();
-            drop((write, _memory));
-
-            if let Ok(position) = outcome
-                && !is_empty
-                && let Some(pause) = self.writer.engine().pause_for(size)
-            {
-                lock(&self.throttled).push(Throttled { pause, position, reply });
-            } else {
-                // The future may have been dropped.
-                let _ = reply.try_send(outcome);
+        let mut last_awaited = None;
+        let mut others = Vec::new();
+        let mut in_flight = lock(&self.in_flight);
+        for (mut queued, appended) in pass.into_iter().zip(appended) {
+            match appended {
+                // Even a write that awaits nothing is resolved after the earlier ones.
+                Ok(appended) if log.is_replicated() => {
+                    last_awaited = last_awaited.max(appended.awaited());
+                    queued.memory = self.reserve(queued.cost);
+                    in_flight.cost += queued.cost;
+                    in_flight.writes.push_back((queued, appended));
+                }
+                appended => others.push((queued, appended)),
             }
         }
+        let first_awaited = in_flight.writes.front().map(|(_, appended)| appended.awaited());
+        drop(in_flight);
+
+        // The log reports only the writes that become visible from now on.
+        if let Some(sequence) = last_awaited {
+            log.finish_in_background(sequence);
+        }
+        if first_awaited.is_some_and(|awaited| awaited <= Some(log.visible(self.writer.engine()))) {
+            self.jobs().resolver.wake();
+        }
+
+        for (queued, appended) in others {
+            self.resolve(queued, appended);
+        }
+        Next::Now
     }
+
+    /// The resolver's work.
+    fn resolve_ready(&self) -> Next {
+        let is_done = self.resolve_visible() < PASS_LEN;
+        let sleep = self.resolve_throttled();
+        if is_done { sleep.map_or(Next::WhenWoken, Next::After) } else { Next::Now }
+    }
+
+    /// Resolves the first writes in flight, as far as that needs no wait. Returns their number.
+    fn resolve_visible(&self) -> usize {
+        let visible = Some(self.writer.log().visible(self.writer.engine()));
+        let mut in_flight = lock(&self.in_flight);
+        let is_visible = |(_, appended): &&(_, Appended)| appended.awaited() <= visible;
+        let count = in_flight.writes.iter().take(PASS_LEN).take_while(is_visible).count();
+        let finished: Vec<_> = in_flight.writes.drain(..count).collect();
+        in_flight.cost -= finished.iter().map(|(queued, _)| queued.cost).sum::<usize>();
+
+        // Waking a future runs the program's code, which may close the store.
+        drop(in_flight);
+        if count > 0 && !self.is_empty() {
+            self.jobs().committer.wake();
+        }
+        for (queued, appended) in finished {
+            self.resolve(queued, Ok(appended));
+        }
+        count
+    }
+
+    /// Waits for the outcome of a write, and passes it to the future.
+    fn resolve(&self, queued: Queued, appended: Result<Appended>) {
+        let Queued { reply, write, memory, .. } = queued;
+        let outcome = appended.and_then(|appended| self.writer.finish(appended));
+        let size = write.size();
+        let is_empty = write.is_empty();
+        drop((write, memory));
+
+        if let Ok(position) = outcome
+            && !is_empty
+            && let Some(pause) = self.writer.engine().pause_for(size)
+        {
+            lock(&self.throttled).push(Throttled { pause, position, reply });
+            self.jobs().resolver.wake();
+        } else {
+            answer(reply, outcome);
+        }
+    }
+}
+
+/// Passes an outcome to its future, which may have been dropped.
+fn answer(reply: oneshot::Sender<Result<Position>>, outcome: Result<Position>) {
+    // A waker that panics must not cost other writes their outcomes.
+    let _ = catch_unwind(AssertUnwindSafe(|| reply.send(outcome)));
 }
 
 /// A write in the queue. Dropping it withdraws the write, if that is still possible.
 pub(crate) struct Submitted<'a> {
     queue: &'a Queue,
     id: u64,
-    outcome: async_channel::Receiver<Result<Position>>,
+    outcome: oneshot::Receiver<Result<Position>>,
 }
 
 impl Submitted<'_> {
     pub(crate) fn wait(self) -> Result<Position> {
-        self.outcome.recv_blocking().unwrap_or(Err(Error::Unknown))
+        block_on(Duration::MAX, self.outcome()).unwrap_or(Err(Error::Unknown))
     }
 
-    pub(crate) async fn outcome(self) -> Result<Position> {
-        self.outcome.recv().await.unwrap_or(Err(Error::Unknown))
+    pub(crate) async fn outcome(mut self) -> Result<Position> {
+        (&mut self.outcome).await.unwrap_or(Err(Error::Unknown))
     }
 }
 

@@ -45,10 +45,10 @@ pub use cases::Fault;
 #[doc(hidden)]
 pub use cases::{Failure, Stop, run};
 #[cfg(feature = "simulation")]
-#[doc(hidden)]
-pub use cluster::Speculation;
-#[cfg(feature = "simulation")]
 pub use cluster::{Client, ClusterTest, Report, cluster_test};
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub use cluster::{Setup, Speculation};
 pub(crate) use threads::disk_for;
 #[doc(hidden)]
 pub use threads::is_running;

@@ -5,6 +5,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_lite::future::{block_on, poll_once};
 use strandline::backup::{Point, Progress, Target};
 use strandline::replicated::{self, Node, NodeOptions};
 use strandline::{Change, Db, Error, Position, Result, Value};
@@ -69,6 +70,39 @@ fn transfers_are_applied_exactly_once_while_leaders_stop() {
         assert_eq!(number(db.get("count").unwrap()), acknowledged.load(Ordering::Relaxed));
         assert_eq!((0..3).map(|account| number(db.get([account]).unwrap())).sum::<u64>(), 900);
     }
+}
+
+#[test]
+fn more_async_writes_than_the_window_holds_take_effect_once_and_in_order_while_the_leader_stops() {
+    const WRITES: u32 = 20_000;
+    let cluster = Cluster::new(3);
+    let nodes = [1, 2, 3].map(|id| cluster.open(id));
+    nodes[0].put("first", "").unwrap();
+    let stopped = leader(&nodes[0]) as usize - 1;
+    let db = &nodes[(stopped + 1) % 3];
+    let mut feed = db.changes(db.batch().commit().unwrap()).unwrap();
+
+    // The first poll gives a write its place in the order.
+    let mut writes = Vec::new();
+    for number in 0..WRITES {
+        let mut batch = db.batch();
+        batch.put(db, "key", number.to_le_bytes()).unwrap();
+        let mut write = Box::pin(batch.commit_async());
+        writes.push(block_on(poll_once(&mut write)).ok_or(write));
+    }
+    nodes[stopped].clone().close().unwrap();
+
+    let mut commits = std::iter::from_fn(|| Some(wait_for(|| feed.try_next().unwrap())));
+    for (number, write) in (0..WRITES).zip(writes) {
+        let position = write.unwrap_or_else(block_on).unwrap();
+        let is_own = |commit: &strandline::Commit| matches!(&commit.changes[..], [Change::Put { key, .. }] if key == b"key");
+        let commit = commits.find(is_own).unwrap();
+        assert_eq!(commit.position, position);
+        assert!(
+            matches!(&commit.changes[0], Change::Put { value, .. } if value[..] == number.to_le_bytes())
+        );
+    }
+    assert_eq!(db.get("key").unwrap().unwrap()[..], (WRITES - 1).to_le_bytes());
 }
 
 #[test]

@@ -42,6 +42,9 @@ pub const SPREAD: &str = "spread";
 /// The name of the profile that simulates the library's replicated store.
 pub const LIBRARY: &str = "library";
 
+/// The name of the profile in which the library has as many writes in flight as it may.
+pub const WINDOW: &str = "window";
+
 /// The name of the profile that simulates founding and joining.
 pub const FORMING: &str = "forming";
 
@@ -54,7 +57,7 @@ pub const USERS: &str = "users";
 /// The name of the profile that simulates a disk that is rolled back.
 pub const ROLLBACK: &str = "rollback";
 
-/// The optional faults of the profiles `sharded`, `spread` and `library`.
+/// The optional faults of the profiles `sharded`, `spread`, `library` and `window`.
 const SHORT_RUN_FAULTS: &[FaultClass] =
     &[Loss, Duplicates, Delay, Reordering, Partitions, PowerCuts, SmallLogs];
 
@@ -108,6 +111,20 @@ pub const ALL: &[Profile] = &[
         shape: |shape| {
             short_run(shape, 3);
             shape.fault_phase = 3_000_000;
+        },
+    },
+    Profile {
+        name: WINDOW,
+        about: "the processes of the library fill their windows of writes while leaders fail",
+        others: Off,
+        biases: &[
+            (On, &[Kills, LostReplies]),
+            (Free, SHORT_RUN_FAULTS),
+            (Free, &[Blackouts, SlowApply, StaleLeader, Transfers]),
+        ],
+        shape: |shape| {
+            short_run(shape, 3);
+            shape.fault_phase = 1_500_000;
         },
     },
     Profile {

@@ -72,6 +72,12 @@ fn the_librarys_transfers_keep_their_total_while_leaders_are_killed() {
 }
 
 #[test]
+fn the_librarys_windows_fill_and_are_proposed_again() {
+    let stats = run("window", 1..5);
+    assert!(stats.full_windows > 0 && stats.retried_windows > 0 && stats.kills > 0, "{stats:?}");
+}
+
+#[test]
 fn nodes_end_in_one_cluster_despite_an_operators_mistakes() {
     let stats = run("forming", 1..13);
     assert!(stats.clusters_founded > stats.seeds && stats.fenced > 0, "{stats:?}");

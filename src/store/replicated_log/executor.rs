@@ -31,14 +31,15 @@ use strandline_disk::canary;
 use strandline_engine as engine;
 use strandline_engine::{Engine, Entry, EntryHeader, Index, View};
 use strandline_replication::group::{
-    Executor, ExecutorHealth, Impairment, Progress, ReplyBuffer, ReplyCache, Work,
+    Executor, ExecutorHealth, Impairment, Progress, ReplyBuffer, Work,
 };
 
 use super::format::{
-    Body, FOLLOWING_REQUEST, OPEN_SESSION, Outcome, REQUEST, UPKEEP, body_of, decode_request,
-    encode_failure, malformed, request_prefix,
+    Body, OPEN_ORDERED_SESSION, OPEN_SESSION, Outcome, UPKEEP, body_of, decode_request,
+    encode_failure, is_request, malformed,
 };
-use super::handler::{HandlerState, is_early};
+use super::handler::HandlerState;
+use super::sessions::{Sessions, Standing};
 use crate::keys::overlay::Layered;
 use crate::store::write::command::{Context, Effect, Obstacle, PendingWrites};
 use crate::store::write::lock;
@@ -67,7 +68,7 @@ const NOT_LOGGED: Index = Index(0);
 pub(super) struct CommandExecutor {
     handler: Arc<HandlerState>,
     /// The sessions after all pending requests, or `None` if one of those was not predicted.
-    sessions: Option<ReplyCache>,
+    sessions: Option<Sessions>,
     pending: PendingWrites,
     term: u64,
     /// The number of the current round. Its pending writes are forgotten once that round is
@@ -105,10 +106,10 @@ impl CommandExecutor {
 
     /// Returns the entry that is logged for a request.
     fn entry_for(&mut self, bytes: &[u8], round: &mut Round) -> engine::Result<Vec<u8>> {
-        let Entry { header, command, .. } = Entry::decode(NOT_LOGGED, bytes)?;
-        match header.kind {
-            REQUEST | FOLLOWING_REQUEST => {}
-            OPEN_SESSION | UPKEEP => {
+        let request = Entry::decode(NOT_LOGGED, bytes)?;
+        match request.header.kind {
+            kind if is_request(kind) => {}
+            OPEN_SESSION | OPEN_ORDERED_SESSION | UPKEEP => {
                 self.stop_predicting();
                 return Ok(bytes.to_vec());
             }
@@ -117,16 +118,18 @@ impl CommandExecutor {
 
         // A request is due if the request handler will execute it: it is neither a repetition nor
         // ahead of its predecessor. Without predicted sessions, no request is known to be due.
-        let (request, owner, body) = decode_request(command)?;
-        let is_due = self.sessions.as_ref().is_some_and(|sessions| {
-            let is_new = sessions.is_new(request) || canary!("library/repeated-request-followed");
-            is_new && !is_early(sessions, header.kind, request)
-        });
+        let (label, body) = decode_request(&request)?;
+        let is_due = match self.sessions.as_ref().map(|sessions| sessions.standing(&label)) {
+            Some(Standing::Due) => true,
+            Some(Standing::Past) => canary!("library/repeated-request-followed"),
+            Some(Standing::Early) | None => false,
+        };
 
         // If the request handler is certain to skip a request, its body need not be logged. That
         // holds for one that is known not to be due, and for one that follows a postponed command.
         let is_skipped = !is_due && (self.sessions.is_some() || round.has_postponed);
-        let mut entry = request_prefix(header, request, owner);
+        let mut entry =
+            label.prefix(request.header, if is_skipped { 0 } else { request.command.len() });
         let uses_number = match body {
             Body::Command { version, is_repetition, bytes } => {
                 self.handler.health.begin_command(is_repetition);
@@ -156,9 +159,7 @@ impl CommandExecutor {
 
         if uses_number && let Some(sessions) = &mut self.sessions {
             assert!(is_due, "only a request that will be executed uses its number");
-
-            // The index serves only to choose a session for eviction, and the executor evicts none.
-            sessions.replay(NOT_LOGGED, Some(request));
+            sessions.predict(&label);
         }
         Ok(entry)
     }
@@ -284,7 +285,7 @@ impl Executor for CommandExecutor {
         // ones were applied. The request handler's sessions are therefore current.
         if self.sessions.is_none() {
             assert_eq!(self.pending.len(), 0, "predictions start from the applied state alone");
-            self.sessions = Some(lock(&self.handler.replies).clone());
+            self.sessions = Some(lock(&self.handler.sessions).clone());
         }
 
         self.serial = serial;

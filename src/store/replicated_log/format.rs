@@ -4,11 +4,12 @@
 //! executed only once. The proposer encodes requests, and every replica's request handler decodes
 //! them and answers with a `Reply`.
 //!
-//! After the entry's header, a request has its session (8 bytes), its number (8), its owner (4) and
-//! a `Body`, which starts with a tag (1). Numbers are little-endian.
+//! After the entry's header, a request has its session (8 bytes), its number (8), its owner (4), in
+//! an ordered session its position (4), and a `Body`, which starts with a tag (1). Numbers are
+//! little-endian.
 
 use strandline_engine as engine;
-use strandline_engine::{Entry, EntryHeader, EntryKind, Index, KeyspaceId};
+use strandline_engine::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind, Index, KeyspaceId};
 use strandline_node::NodeId;
 use strandline_replication::Request;
 
@@ -20,14 +21,21 @@ use crate::{CommandError, Error};
 
 /// Opens a session that belongs to no node. Only earlier versions wrote this.
 pub(crate) const OPEN_ANONYMOUS_SESSION: EntryKind = EntryKind(32);
-/// A numbered request of a session.
+/// The oldest unanswered request of a [bitmap session](SessionKind::Bitmap).
 pub(crate) const REQUEST: EntryKind = EntryKind(33);
-/// A request that is executed only after the one with the previous number.
+/// A request of such a session that is executed only after the one with the previous number.
 pub(crate) const FOLLOWING_REQUEST: EntryKind = EntryKind(34);
-/// Opens a session for a node's process. Its id is the entry's index.
+/// Opens a bitmap session for a node's process. Its id is the entry's index.
 pub(crate) const OPEN_SESSION: EntryKind = EntryKind(35);
 /// Releases the replies that a process has received (see `upkeep`). It has no reply itself.
 pub(crate) const UPKEEP: EntryKind = EntryKind(36);
+/// Opens an [ordered session](SessionKind::Ordered), and closes the process's previous session.
+pub(crate) const OPEN_ORDERED_SESSION: EntryKind = EntryKind(37);
+/// A request of an ordered session.
+pub(crate) const ORDERED_REQUEST: EntryKind = EntryKind(38);
+
+/// The most bytes of a request before its body.
+const PREFIX_LEN_MAX: usize = ENTRY_HEADER_LEN + 24;
 
 /// The request number in an [`UPKEEP`] entry that closes its session.
 pub(crate) const SESSION_END: u64 = u64::MAX;
@@ -58,6 +66,72 @@ const TAG_COMMAND: u8 = 9;
 const TAG_RESULT: u8 = 10;
 const TAG_RESET_TIME: u8 = 11;
 
+/// The way in which the replicas remember the requests of a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SessionKind {
+    /// They keep a bit and a reply for each of the last 128 numbers. Cluster versions 1 and 2 have
+    /// only this kind.
+    Bitmap,
+    /// They keep the next number, and any amount of requests can be in flight.
+    Ordered,
+}
+
+/// Identifies a request, and says which others it follows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Label {
+    pub kind: SessionKind,
+    pub request: Request,
+    /// A random number of the proposing process. The id of a session is a log index, and a forced
+    /// recovery can use an index again, so two processes can have sessions with the same id.
+    pub owner: u32,
+    /// How many of the requests just before this one had no reply when it was proposed. The entry
+    /// of a bitmap session records only whether that is 0.
+    pub position: u32,
+}
+
+impl Label {
+    /// Returns the lowest number for which the process still wanted a reply.
+    pub(crate) fn oldest(&self) -> u64 {
+        self.request.number - u64::from(self.position)
+    }
+
+    /// Returns the start of an entry, with room for the `body_len` bytes of an encoded [`Body`].
+    /// All fields of `header` but its kind are kept.
+    pub(crate) fn prefix(&self, header: EntryHeader, body_len: usize) -> Vec<u8> {
+        let kind = match self.kind {
+            SessionKind::Ordered => ORDERED_REQUEST,
+            // The oldest request waits for no predecessor. That has finished, or its number was
+            // skipped and will never arrive.
+            SessionKind::Bitmap if self.position == 0 => REQUEST,
+            SessionKind::Bitmap => FOLLOWING_REQUEST,
+        };
+
+        let mut entry = Vec::with_capacity(PREFIX_LEN_MAX + body_len);
+        entry.extend_from_slice(&EntryHeader { kind, ..header }.encode());
+        entry.extend_from_slice(&self.request.session.to_le_bytes());
+        entry.extend_from_slice(&self.request.number.to_le_bytes());
+        entry.extend_from_slice(&self.owner.to_le_bytes());
+        if self.kind == SessionKind::Ordered {
+            entry.extend_from_slice(&self.position.to_le_bytes());
+        }
+        entry
+    }
+
+    /// Like [`prefix`](Self::prefix), with an empty header.
+    pub(crate) fn new_entry(&self, body_len: usize) -> Vec<u8> {
+        self.prefix(EntryHeader::of_kind(REQUEST), body_len)
+    }
+}
+
+pub(crate) fn is_request(kind: EntryKind) -> bool {
+    matches!(kind, REQUEST | FOLLOWING_REQUEST | ORDERED_REQUEST)
+}
+
+/// Returns the key of the row with the stored reply to a request. The keys sort by number.
+pub(crate) fn reply_key(request: Request) -> Vec<u8> {
+    [request.session, request.number].map(u64::to_be_bytes).concat()
+}
+
 /// Returns the key of the slot for `index`.
 pub(crate) fn skipped_key(index: Index) -> [u8; 4] {
     u32::try_from(index.0 % SKIPPED_SLOTS).expect("a slot number fits 32 bits").to_le_bytes()
@@ -68,10 +142,16 @@ pub(crate) fn node_key(node: u64) -> [u8; 8] {
     node.to_le_bytes()
 }
 
-/// Returns the entry that opens a session for the process `owner` of `node`.
+/// Returns the entry that opens a bitmap session for the process `owner` of `node`.
 pub(crate) fn opening_entry(node: NodeId, owner: u32) -> Vec<u8> {
     let header = EntryHeader::of_kind(OPEN_SESSION).encode();
     [&header[..], &node.0.to_le_bytes(), &owner.to_le_bytes()].concat()
+}
+
+/// Returns the entry that opens an ordered session, and closes the session `replaced`.
+pub(crate) fn ordered_opening_entry(node: NodeId, owner: u32, replaced: u64) -> Vec<u8> {
+    let header = EntryHeader::of_kind(OPEN_ORDERED_SESSION).encode();
+    [&header[..], &node.0.to_le_bytes(), &owner.to_le_bytes(), &replaced.to_le_bytes()].concat()
 }
 
 /// Returns the entry that releases the replies up to the request `received`.
@@ -168,27 +248,26 @@ impl<'a> Body<'a> {
     }
 }
 
-/// Returns the start of a request entry, to which an encoded [`Body`] is appended.
-///
-/// `owner` is a random number of the proposing process. The id of a session is a log index, and a
-/// forced recovery can use an index again, so two processes can have sessions with the same id.
-pub(crate) fn request_prefix(header: EntryHeader, request: Request, owner: u32) -> Vec<u8> {
-    let header = header.encode();
-    let session = request.session.to_le_bytes();
-    let number = request.number.to_le_bytes();
-    [&header[..], &session, &number, &owner.to_le_bytes()].concat()
-}
-
 /// Returns the operation of an entry, if that is a well-formed request.
 pub(crate) fn body_of<'a>(entry: &Entry<'a>) -> Option<Body<'a>> {
-    let is_request = matches!(entry.header.kind, REQUEST | FOLLOWING_REQUEST);
-    is_request.then(|| decode_request(entry.command).ok())?.map(|(_, _, body)| body)
+    is_request(entry.header.kind).then(|| decode_request(entry).ok())?.map(|(_, body)| body)
 }
 
-pub(crate) fn decode_request(command: &[u8]) -> engine::Result<(Request, u32, Body<'_>)> {
-    let mut input = Input(command);
+/// Decodes an entry that [is a request](is_request).
+pub(crate) fn decode_request<'a>(entry: &Entry<'a>) -> engine::Result<(Label, Body<'a>)> {
+    let mut input = Input(entry.command);
     let request = Request { session: input.u64()?, number: input.u64()? };
-    Ok((request, input.u32()?, Body::decode(input)?))
+    let owner = input.u32()?;
+    let (kind, position) = match entry.header.kind {
+        ORDERED_REQUEST => (SessionKind::Ordered, input.u32()?),
+        kind => (SessionKind::Bitmap, u32::from(kind == FOLLOWING_REQUEST)),
+    };
+
+    let is_possible = (u64::from(position) + 1..SESSION_END).contains(&request.number);
+    if kind == SessionKind::Ordered && !is_possible {
+        return Err(malformed(format!("request {} has the position {position}", request.number)));
+    }
+    Ok((Label { kind, request, owner, position }, Body::decode(input)?))
 }
 
 /// How a request ended.
@@ -266,10 +345,27 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
+    /// Returns a reply without a detail.
+    pub(crate) fn plain(outcome: Outcome, index: Index) -> Self {
+        Self { outcome, index, detail: Vec::new() }
+    }
+
+    pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
+        out.push(self.outcome as u8);
+        out.extend_from_slice(&self.index.0.to_le_bytes());
+        put_bytes(out, &self.detail);
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = [&[self.outcome as u8][..], &self.index.0.to_le_bytes()].concat();
-        put_bytes(&mut out, &self.detail);
+        let mut out = Vec::new();
+        self.encode_into(&mut out);
         out
+    }
+
+    /// Decodes the stored reply to one request.
+    pub(crate) fn decode(bytes: &[u8]) -> engine::Result<Reply> {
+        let replies = <[Reply; 1]>::try_from(Self::decode_all(bytes)?);
+        replies.map(|[reply]| reply).map_err(|_| malformed("a row has no single reply".into()))
     }
 
     /// Decodes the concatenated replies of a proposal.
@@ -360,8 +456,6 @@ impl<'a> Input<'a> {
 
 #[cfg(test)]
 mod tests {
-    use strandline_engine::ENTRY_HEADER_LEN;
-
     use super::*;
 
     #[test]
@@ -382,16 +476,36 @@ mod tests {
             (Body::Keyspace(b"\x02\x08\0\0\0"), b"\x05\x02\x08\0\0\0"),
         ];
         let request = Request { session: 5, number: 6 };
-        let prefix = request_prefix(EntryHeader::of_kind(REQUEST), request, 7);
-        let prefix = &prefix[ENTRY_HEADER_LEN..];
-        assert_eq!(prefix, b"\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\0\0\0");
+        let prefix = b"\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\0\0\0";
+        let labels: [(SessionKind, u32, u8, &[u8]); 3] = [
+            (SessionKind::Bitmap, 0, 33, b""),
+            (SessionKind::Bitmap, 1, 34, b""),
+            (SessionKind::Ordered, 5, 38, b"\x05\0\0\0"),
+        ];
+        let decodes = |entry: &[u8]| body_of(&Entry::decode(Index(1), entry).unwrap()).is_some();
 
-        for (body, bytes) in golden {
-            assert_eq!(body.encode(), bytes);
-            let command = [prefix, bytes].concat();
-            assert_eq!(decode_request(&command).unwrap(), (request, 7, body));
-            assert!((0..prefix.len() + 5).all(|len| decode_request(&command[..len]).is_err()));
+        for (kind, position, entry_kind, suffix) in labels {
+            let label = Label { kind, request, owner: 7, position };
+            let start = label.new_entry(0);
+            assert_eq!(start[0], entry_kind);
+            assert_eq!(start[ENTRY_HEADER_LEN..], [prefix, suffix].concat());
+
+            for (body, bytes) in &golden {
+                assert_eq!(body.encode(), *bytes);
+                let entry = [&start, *bytes].concat();
+                let decoded = decode_request(&Entry::decode(Index(1), &entry).unwrap());
+                assert_eq!(decoded.unwrap(), (label, body.clone()));
+                assert!((ENTRY_HEADER_LEN..start.len() + 5).all(|len| !decodes(&entry[..len])));
+            }
         }
+
+        // Request 6 cannot follow six others.
+        let label = Label { kind: SessionKind::Ordered, request, owner: 7, position: 6 };
+        assert!(!decodes(&[label.new_entry(0), Body::ResetTime.encode()].concat()));
+        assert_eq!(
+            &ordered_opening_entry(NodeId(2), 7, 4)[ENTRY_HEADER_LEN..],
+            b"\x02\0\0\0\0\0\0\0\x07\0\0\0\x04\0\0\0\0\0\0\0"
+        );
 
         assert_eq!(Body::ResetTime.encode(), b"\x0b");
         assert_eq!(Body::decode(Input(b"\x0b")).unwrap(), Body::ResetTime);

@@ -9,7 +9,7 @@
 //!
 //! 1. A request that has reached the log before its predecessor in the same session is refused, and
 //!    its sender proposes it again.
-//! 2. A request whose number was used before is a retry, and gets the cached reply of its first
+//! 2. A request whose number was used before is a retry, and gets the reply of its first
 //!    attempt.
 //! 3. A transaction is applied only if its proof still holds, which means that its reads would give
 //!    the same results now. No key that it saw may have expired by the time in the entry.
@@ -26,28 +26,29 @@ use std::time::Duration;
 
 use strandline_disk::canary;
 use strandline_engine as engine;
-use strandline_engine::{Changes, Entry, EntryKind, KeyspaceCommand, KeyspaceId, OpKind, Read};
-use strandline_replication::group::{
-    self, ExecutorHealth, ReplyBuffer, ReplyCache, Request, RequestState,
-};
+use strandline_engine::{Changes, Entry, KeyspaceCommand, KeyspaceId, OpKind, Read};
+use strandline_replication::group::{self, ExecutorHealth, ReplyBuffer};
 
 use super::executor::CommandExecutor;
 use super::format::{
-    Body, FOLLOWING_REQUEST, INTERNAL, Input, OPEN_ANONYMOUS_SESSION, OPEN_SESSION, Outcome,
-    RELEASE_CLAIM, REQUEST, Reply, UPKEEP, body_of, decode_request, malformed, skipped_key,
+    Body, INTERNAL, Input, OPEN_ANONYMOUS_SESSION, OPEN_ORDERED_SESSION, OPEN_SESSION, Outcome,
+    RELEASE_CLAIM, Reply, SessionKind, UPKEEP, body_of, decode_request, is_request, malformed,
+    skipped_key,
 };
 use super::proof::Proof;
 use super::recent::RecentWrites;
-use super::upkeep;
+use super::sessions::{Sessions, Standing, upkeep};
 use crate::keys::overlay::Overlay;
 use crate::store::write::command::MachineSlot;
 use crate::store::write::history::WriteSet;
 use crate::store::write::key_locks::{Claim, KeyLocks, LockId};
 use crate::store::write::{INTERNAL_KEYSPACE, lock};
 
-/// The saved state is this magic, the latest time of a command, and the table of sessions. Version 1
-/// had no time.
-const STATE_MAGIC: [u8; 4] = *b"SLE2";
+/// The saved state is this magic, the latest time of a command, and the tables of sessions. Version
+/// 2 has no ordered sessions, and is written while there are none, so that a node can be downgraded
+/// until the cluster version is raised. Version 1 had no time either.
+const STATE_MAGIC: [u8; 4] = *b"SLE3";
+const STATE_MAGIC_V2: [u8; 4] = *b"SLE2";
 const STATE_MAGIC_V1: [u8; 4] = *b"SLE1";
 
 /// The time of commands in a log that so far has only the entries of earlier versions.
@@ -58,7 +59,7 @@ const SHORT_REPLY_LEN_MAX: usize = 64 << 10;
 
 /// The state of a request handler that the store and the [executor](super::executor) use too.
 pub(crate) struct HandlerState {
-    pub(super) replies: Mutex<ReplyCache>,
+    pub(super) sessions: Mutex<Sessions>,
     pub(super) recent: Mutex<RecentWrites>,
     /// The store's wait queue for key locks, to which the request handler adds the claims in the
     /// log. It has no influence on the outcome of any entry.
@@ -116,14 +117,6 @@ impl HandlerState {
     }
 }
 
-/// Returns whether a request has reached the log before its predecessor. The proposer does not wait
-/// for one request before it sends the next, and an election can lose the first but not the second.
-pub(super) fn is_early(sessions: &ReplyCache, kind: EntryKind, request: Request) -> bool {
-    kind == FOLLOWING_REQUEST
-        && sessions.leaves_gap(request)
-        && !canary!("library/early-request-executed")
-}
-
 /// Applies the log of a replicated store's group.
 pub(crate) struct RequestHandler {
     state: Arc<HandlerState>,
@@ -131,14 +124,14 @@ pub(crate) struct RequestHandler {
     ///
     /// It decides transactions, so it must be equal on all replicas, including those that have
     /// applied some entries with a program that lacked it. It is therefore [`UNTIMED`] until the first
-    /// `OPEN_SESSION`, which no such program has applied.
+    /// session of a node, which no such program has opened.
     command_time_ms: u64,
 }
 
 impl RequestHandler {
     pub(crate) fn new() -> Self {
         let state = HandlerState {
-            replies: ReplyCache::new(INTERNAL).keeping_long_replies().into(),
+            sessions: Sessions::new().into(),
             recent: Mutex::default(),
             key_locks: Arc::new(KeyLocks::new()),
             machine: Arc::default(),
@@ -159,9 +152,19 @@ impl RequestHandler {
         }
     }
 
-    /// Handles one attempt of a request, and returns the encoded reply.
-    fn attempt(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> engine::Result<Vec<u8>> {
-        let (request, owner, body) = decode_request(entry.command)?;
+    fn open_session(
+        &mut self,
+        kind: SessionKind,
+        entry: &Entry<'_>,
+        changes: &mut Changes<'_>,
+    ) -> engine::Result<()> {
+        self.command_time_ms = self.command_time_ms.max(UNTIMED + 1);
+        upkeep::open_session(&mut lock(&self.state.sessions), kind, entry, changes)
+    }
+
+    /// Handles one attempt of a request.
+    fn attempt(&mut self, entry: &Entry<'_>, changes: &mut Changes<'_>) -> engine::Result<Reply> {
+        let (label, body) = decode_request(entry)?;
 
         // The group's time may have gone back. A key that a command has found expired must not come
         // back to life for a transaction that is logged later.
@@ -171,37 +174,23 @@ impl RequestHandler {
             self.set_command_time(time_ms);
         }
 
-        let reply = |outcome, detail| Reply { outcome, index: entry.index, detail }.encode();
         let skip = |changes: &mut Changes<'_>, reply| {
             changes.put(INTERNAL, &skipped_key(entry.index), &entry.index.0.to_le_bytes())?;
             Ok(reply)
         };
 
-        let mut replies = lock(&self.state.replies);
-        if is_early(&replies, entry.header.kind, request) {
-            return skip(changes, reply(Outcome::Early, Vec::new()));
-        }
-
-        // The leader has not run this command. No reply is cached for it, so that a retry with the
-        // same number is executed.
-        if let Body::Result { outcome, .. } = body
-            && !outcome.is_final()
-            && replies.is_new(request)
-        {
-            return skip(changes, reply(outcome, Vec::new()));
-        }
-
-        let unexecuted = match replies.begin(entry.index, request, owner, changes)? {
-            RequestState::New => None,
-            RequestState::Cached(first_reply) => Some(first_reply),
-            RequestState::TooLong { .. } => {
-                return Err(malformed("a cached reply is too long".into()));
+        let mut sessions = lock(&self.state.sessions);
+        match (sessions.standing(&label), &body) {
+            (Standing::Early, _) => {
+                return skip(changes, Reply::plain(Outcome::Early, entry.index));
             }
-            RequestState::Missing | RequestState::Mismatch | RequestState::Expired { .. } => {
-                Some(reply(Outcome::Expired, Vec::new()))
+            // The leader has not run this command. It keeps its number, so that a retry is executed.
+            (Standing::Due, Body::Result { outcome, .. }) if !outcome.is_final() => {
+                return skip(changes, Reply::plain(*outcome, entry.index));
             }
-        };
-        if let Some(reply) = unexecuted {
+            _ => {}
+        }
+        if let Some(reply) = sessions.begin(entry.index, &label, changes)? {
             return skip(changes, reply);
         }
 
@@ -210,12 +199,12 @@ impl RequestHandler {
             self.state.machine.time_floor().clear();
         }
         let (outcome, detail) = self.execute(body, time_ms, changes)?;
-        let reply = reply(outcome, detail);
+        let reply = Reply { outcome, index: entry.index, detail };
 
-        // The reply is stored atomically with the writes, so no crash or snapshot can separate
-        // them. A conflict is stored too: a late duplicate must not succeed after the caller was
+        // The reply is saved atomically with the writes, so no crash or snapshot can separate
+        // them. A conflict is saved too: a late duplicate must not succeed after the caller was
         // told that the request failed.
-        replies.record(request, owner, &reply, changes)?;
+        sessions.finish(&label, &reply, changes)?;
         if outcome == Outcome::Done { Ok(reply) } else { skip(changes, reply) }
     }
 
@@ -323,7 +312,10 @@ impl group::Application for RequestHandler {
                 )
             }
             Some(Body::Claim { .. } | Body::Command { .. } | Body::ResetTime) => false,
-            None => !matches!(entry.header.kind, OPEN_ANONYMOUS_SESSION | OPEN_SESSION | UPKEEP),
+            None => !matches!(
+                entry.header.kind,
+                OPEN_ANONYMOUS_SESSION | OPEN_SESSION | OPEN_ORDERED_SESSION | UPKEEP
+            ),
         })
     }
 
@@ -336,18 +328,18 @@ impl group::Application for RequestHandler {
         lock(&self.state.recent).begin_entry(entry.index);
         let is_own_log = || changes.find_keyspace(INTERNAL_KEYSPACE) == Some(INTERNAL);
         match entry.header.kind {
-            OPEN_ANONYMOUS_SESSION if is_own_log() => {
-                lock(&self.state.replies).open_session(entry.index, changes)
+            kind if is_request(kind) => {
+                self.attempt(entry, changes).map(|answer| answer.encode_into(reply.bytes))
             }
-            OPEN_SESSION if is_own_log() => {
-                self.command_time_ms = self.command_time_ms.max(UNTIMED + 1);
-                upkeep::open_session(&mut lock(&self.state.replies), entry, changes)
+            OPEN_ANONYMOUS_SESSION if is_own_log() => {
+                lock(&self.state.sessions).open(SessionKind::Bitmap, entry.index, 0, changes)
+            }
+            OPEN_SESSION if is_own_log() => self.open_session(SessionKind::Bitmap, entry, changes),
+            OPEN_ORDERED_SESSION if is_own_log() => {
+                self.open_session(SessionKind::Ordered, entry, changes)
             }
             UPKEEP if is_own_log() => {
-                upkeep::release(&mut lock(&self.state.replies), entry, changes)
-            }
-            REQUEST | FOLLOWING_REQUEST => {
-                self.attempt(entry, changes).map(|bytes| reply.bytes.extend(bytes))
+                upkeep::release(&mut lock(&self.state.sessions), entry, changes)
             }
             _ => Err(malformed(format!("another program wrote the log up to {}", entry.index))),
         }
@@ -358,8 +350,10 @@ impl group::Application for RequestHandler {
     }
 
     fn state(&self) -> Vec<u8> {
-        let mut state = [&STATE_MAGIC[..], &self.command_time_ms.to_le_bytes()].concat();
-        lock(&self.state.replies).encode(&mut state);
+        let sessions = lock(&self.state.sessions);
+        let magic = if sessions.has_ordered() { STATE_MAGIC } else { STATE_MAGIC_V2 };
+        let mut state = [&magic[..], &self.command_time_ms.to_le_bytes()].concat();
+        sessions.encode(&mut state);
         state
     }
 
@@ -376,12 +370,14 @@ impl group::Application for RequestHandler {
         }
 
         let mut input = Input(state);
-        match input.array() {
-            Ok(STATE_MAGIC) => self.set_command_time(input.u64()?),
-            Ok(STATE_MAGIC_V1) => self.command_time_ms = UNTIMED,
+        let magic = input.array().ok();
+        match magic {
+            Some(STATE_MAGIC | STATE_MAGIC_V2) => self.set_command_time(input.u64()?),
+            Some(STATE_MAGIC_V1) => self.command_time_ms = UNTIMED,
             _ => return Err(malformed("another program or version wrote this directory".into())),
         }
-        lock(&self.state.replies).restore(input.0).map(drop)
+        *lock(&self.state.sessions) = Sessions::decode(input.0, magic == Some(STATE_MAGIC))?;
+        Ok(())
     }
 }
 
@@ -390,12 +386,12 @@ pub(super) mod tests {
     use strandline_disk::SimulatedDisk;
     use strandline_engine::{Durability, EngineOptions, EntryHeader, Index};
     use strandline_replication::group::{
-        Completion, GroupMachine, LogId, NodeId, Shared, Tag, Waiter,
+        Completion, GroupMachine, LogId, NodeId, Request, Shared, Tag, Waiter,
     };
 
-    use super::super::format::{opening_entry, request_prefix};
+    use super::super::format::{Label, opening_entry};
     use super::super::proof::{limit, prove};
-    use super::super::session::{Session, Setback};
+    use super::super::sessions::client::{Session, Setback};
     use super::*;
     use crate::keys::layout::Deadline;
     use crate::keys::overlay::Layered;
@@ -403,6 +399,15 @@ pub(super) mod tests {
     use crate::store::write::history::ReadSet;
 
     const NOW_MS: u64 = 1000;
+
+    pub(in super::super) fn bitmap_label(session: u64, number: u64) -> Label {
+        Label {
+            kind: SessionKind::Bitmap,
+            request: Request { session, number },
+            owner: 7,
+            position: 0,
+        }
+    }
 
     /// One replica's log and request handler, without the replication around them.
     pub(in super::super) struct Log {
@@ -431,7 +436,7 @@ pub(super) mod tests {
             self.db.wait(self.db.append(entries, Durability::Disk).unwrap()).unwrap();
         }
 
-        fn append(&self, entries: &[&[u8]]) -> Completion {
+        pub(in super::super) fn append(&self, entries: &[&[u8]]) -> Completion {
             let sink = Arc::<Mutex<Vec<Completion>>>::default();
             let waiter =
                 Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink: sink.clone() };
@@ -444,8 +449,17 @@ pub(super) mod tests {
         }
 
         fn send(&self, (session, number): (u64, u64), body: &Body<'_>) -> Reply {
-            let header = EntryHeader { time_ms: NOW_MS, ..EntryHeader::of_kind(REQUEST) };
-            let mut entry = request_prefix(header, Request { session, number }, 7);
+            self.send_at(NOW_MS, bitmap_label(session, number), body)
+        }
+
+        pub(in super::super) fn send_at(
+            &self,
+            time_ms: u64,
+            label: Label,
+            body: &Body<'_>,
+        ) -> Reply {
+            let mut entry = label.new_entry(0);
+            EntryHeader::stamp_time(&mut entry, time_ms).unwrap();
             body.encode_into(&mut entry);
             Reply::decode_all(&self.append(&[&entry]).replies).unwrap().remove(0)
         }
@@ -458,7 +472,8 @@ pub(super) mod tests {
 
         /// Puts each of `keys` in one attempt. Returns how many have a final reply.
         fn attempt(&self, session: &mut Session, keys: &[&str]) -> usize {
-            let mut entries = session.begin_attempt(0, keys.len());
+            let labels = session.begin_attempt(0, keys.len());
+            let mut entries: Vec<_> = labels.map(|label| label.new_entry(0)).collect();
             for (entry, key) in entries.iter_mut().zip(keys) {
                 let mut batch = engine::Batch::new();
                 batch.put(KeyspaceId::DEFAULT, key.as_bytes(), b"").unwrap();
@@ -484,7 +499,7 @@ pub(super) mod tests {
     }
 
     /// Returns the key and the value of each paragraph of the golden file.
-    fn golden(text: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
+    pub(in super::super) fn golden(text: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
         let pair = |paragraph: &str| {
             let (mut key, mut value) = (Vec::new(), Vec::new());
             for line in paragraph.lines().skip(1) {
@@ -658,11 +673,8 @@ pub(super) mod tests {
                 log.append(&[&opening_entry(NodeId(1), 7)]);
             }
 
-            let header = EntryHeader { time_ms: NOW_MS + 5, ..EntryHeader::of_kind(REQUEST) };
-            let mut command = request_prefix(header, Request { session, number: 1 }, 7);
-            Body::Result { outcome: Outcome::Done, detail: b"", batch: b"" }
-                .encode_into(&mut command);
-            log.append(&[&command]);
+            let result = Body::Result { outcome: Outcome::Done, detail: b"", batch: b"" };
+            log.send_at(NOW_MS + 5, bitmap_label(session, 1), &result);
 
             let proof = limit(log.prove(Bounds::default()), Deadline(NOW_MS + 1));
             assert_eq!(log.put((session, 2), &proof, "").outcome, expected);

@@ -3,16 +3,19 @@
 //! The proposer submits writes through it, reads use it to wait until the replica is current, and
 //! feeds to wait for commits and elections.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_engine as engine;
 use strandline_engine::Index;
 use strandline_node as node;
+use strandline_node::cluster::ClusterVersion;
 use strandline_node::{GroupHandle, Node, NodeId, Refusal, Waiter};
 use strandline_replication::group::Delay;
 
 use super::format::Reply;
+use super::window::{WINDOW_SIZE_MAX, WINDOW_SIZE_MIN};
 use crate::store::log::Wait;
 use crate::{Error, Leadership, Result};
 
@@ -25,6 +28,15 @@ pub(crate) trait Host: Send + Sync {
     fn id(&self) -> NodeId;
     fn engine(&self) -> &engine::Engine;
     fn now_ms(&self) -> u64;
+    /// Returns the newest formats that may be written, unless the node is fenced.
+    fn cluster_version(&self) -> Option<ClusterVersion>;
+    /// Returns the most bytes of this process's writes that may be in flight.
+    fn window_size(&self) -> usize {
+        let budget = self.engine().memory_budget();
+        budget.map_or(WINDOW_SIZE_MAX, |budget| {
+            budget.buffer_share().clamp(WINDOW_SIZE_MIN, WINDOW_SIZE_MAX)
+        })
+    }
 
     /// Proposes `entries`, and reports the outcome to `waiter`. They are either the opening of a
     /// session, or consecutive writes of which the first has the sequence number `first`.
@@ -46,6 +58,8 @@ pub(crate) trait Host: Send + Sync {
     fn role_change(&self) -> Wait<'_>;
     /// Returns the index up to which this node's log is committed and applied.
     fn committed(&self) -> Result<Index>;
+    /// Returns about how many committed entries this node has yet to apply.
+    fn apply_backlog(&self) -> u64;
     /// Returns the leader, unless the replica has failed.
     fn leadership(&self) -> Result<Leadership>;
 
@@ -62,6 +76,9 @@ pub(crate) trait Host: Send + Sync {
 
     /// Shows a cluster test the outcome that the caller of a write gets.
     fn observe_outcome(&self, _sequence: u64, _outcome: &Result<Reply>) {}
+
+    /// Shows a cluster test that the writes with these sequence numbers have filled the window.
+    fn observe_full_window(&self, _sequences: Range<u64>) {}
 
     /// Shows a cluster test a run of a command: the detail of its reply, and the proof of its reads.
     #[cfg(feature = "simulation")]
@@ -121,6 +138,10 @@ impl Host for RealHost {
         self.group.now_ms()
     }
 
+    fn cluster_version(&self) -> Option<ClusterVersion> {
+        self.node.map().map(|map| map.formats.active)
+    }
+
     fn submit(&self, _: u64, entries: Vec<Vec<u8>>, waiter: Waiter) {
         let _needs_flush = self.group.submit_owned(entries, waiter);
     }
@@ -149,6 +170,11 @@ impl Host for RealHost {
             return Err(node::Error::from(Refusal::Witness).into());
         }
         self.failure().map_or_else(|| Ok(self.group.committed_in_log()), Err)
+    }
+
+    fn apply_backlog(&self) -> u64 {
+        let replica = self.group.status().cluster.expect("the group is replicated").replica;
+        replica.committed.0.saturating_sub(replica.applied.0)
     }
 
     fn leadership(&self) -> Result<Leadership> {

@@ -4,7 +4,7 @@
 //! and the change feed use this module through [`ReplicatedLog`]. Each write becomes one *request*,
 //! which takes this path:
 //!
-//! 1. The `proposer` of the writing process queues it. Its `session` gives it a number, so that it
+//! 1. The `proposer` of the writing process queues it. Its session gives it a number, so that it
 //!    can be proposed again after an election without being executed twice.
 //! 2. The `host`, which is the local Raft node, forwards it to the leader.
 //! 3. If it is a command of the program's state machine, the leader's `executor` runs it, and logs
@@ -14,8 +14,9 @@
 //!    the `recent` writes.
 //! 5. The reply returns to the proposer, which wakes the writer.
 //!
-//! `format` encodes requests and replies. `upkeep` removes the stored replies that are no longer
-//! needed. `preparation` prepares the replicas for an ingestion.
+//! `format` encodes requests and replies. `window` decides how many writes are in flight.
+//! `sessions` has both sides of the numbering.
+//! `preparation` prepares the replicas for an ingestion.
 
 mod executor;
 pub(crate) mod format;
@@ -25,10 +26,10 @@ pub(crate) mod preparation;
 pub(crate) mod proof;
 pub(crate) mod proposer;
 pub(crate) mod recent;
-pub(crate) mod session;
+mod sessions;
 #[cfg(test)]
 mod tests;
-mod upkeep;
+pub(crate) mod window;
 
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -42,8 +43,7 @@ use strandline_node::Refusal;
 use strandline_node::cluster::{ChangeError, ClusterVersion};
 
 use self::format::{
-    Body, FOLLOWING_REQUEST, INTERNAL, REQUEST, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request,
-    skipped_key,
+    Body, INTERNAL, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request, is_request, skipped_key,
 };
 use self::handler::HandlerState;
 use self::host::{Host, RealHost};
@@ -138,8 +138,7 @@ impl ReplicatedLog {
     /// Implements [`Db::reset_time`](crate::Db::reset_time).
     pub(crate) fn reset_time(&self) -> Result<()> {
         let needed = ClusterVersion::TIME_RESET;
-        let map = self.host().real().and_then(|host| host.node().map());
-        if map.is_some_and(|map| map.formats.active < needed) {
+        if self.host().cluster_version().is_some_and(|active| active < needed) {
             return Err(Error::InvalidArgument(format!(
                 "resetting the time needs cluster version {needed}; call raise_cluster_version first"
             )));
@@ -206,7 +205,7 @@ impl ReplicatedLog {
         entry: &Entry<'a>,
         position: Position,
     ) -> Result<Option<Body<'a>>> {
-        if !matches!(entry.header.kind, REQUEST | FOLLOWING_REQUEST) {
+        if !is_request(entry.header.kind) {
             return Ok(None);
         }
 
@@ -222,7 +221,7 @@ impl ReplicatedLog {
             return Err(Error::ChangesTrimmed { position, oldest });
         }
 
-        let (_, _, body) = decode_request(entry.command)?;
+        let (_, body) = decode_request(entry)?;
         Ok((skipped != entry.index.0).then_some(body))
     }
 

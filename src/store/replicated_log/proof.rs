@@ -130,6 +130,10 @@ impl Proof {
         Ok(Self { at, reads, deadline, parts })
     }
 
+    pub(crate) fn part_count(&self) -> usize {
+        self.parts.len()
+    }
+
     /// Returns whether `state` has the pairs from which the proof was made. `written` tells for each
     /// range whether it was written since the proof's index, if that is known.
     pub(crate) fn holds(&self, state: &dyn Read, written: Option<&[bool]>) -> engine::Result<bool> {

@@ -7,16 +7,17 @@
 //! A write passes through these states:
 //!
 //! 1. *Queued.* `push` gives it a sequence number, and returns a `Ticket`.
-//! 2. *Proposed.* The thread that waits for the ticket proposes all queued writes as one attempt of
-//!    the [`Session`]. If more writes are in flight than queued, they may stay queued for now.
+//! 2. *Proposed.* The thread that waits for the ticket proposes the queued writes as one attempt of
+//!    the [`Session`], unless the [`Window`] holds them back.
 //! 3. *Finished.* The write has an outcome. The group's thread that learns of it wakes the writer
 //!    directly.
 //! 4. *Settled.* This node has applied the write too, so that it is visible here. The wait for that
 //!    ends after `APPLY_WAIT`.
 //!
 //! The proposer's own thread does the remaining work. It proposes the writes that had to stay
-//! queued or for which nobody waits, and it wakes the writers of large attempts. It also repeats
-//! failed attempts, as during an election, until they succeed or the request timeout passes.
+//! queued, wakes the writers of large attempts, and settles the writes for which no thread waits,
+//! such as async ones. It also repeats failed attempts, as during an election, until
+//! they succeed or the request timeout passes.
 //!
 //! A command may itself be the reason why its leader has died or stalled, and would do the same to
 //! every successor. After the first such loss, the writes of the attempt are therefore proposed one at
@@ -24,18 +25,27 @@
 //! command. It has the command's number, so the caller gets the reply if an earlier attempt was
 //! committed, and otherwise knows that none ever will be.
 //!
+//! Proposing a full window one write at a time would take minutes, and a leader is seldom lost
+//! because of a command. If more than 128 writes were in flight, the first loss is therefore not
+//! counted. They are proposed again 128 at a time, so that a second loss leaves few suspects.
+//!
 //! Lock order: `last_token`, the group's locks, the state of the queue.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::ops::Range;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use event_listener::Event;
+use futures_channel::oneshot;
 use strandline_disk::canary;
 use strandline_engine as engine;
-use strandline_engine::{ENTRY_HEADER_LEN, Index, KeyspaceId};
+use strandline_engine::{ENTRY_HEADER_LEN, Index, KeyspaceId, OpKind};
+use strandline_node::cluster::ClusterVersion;
 use strandline_node::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter};
 use strandline_replication::Request;
 
@@ -43,15 +53,13 @@ use super::format::{
     Body, Outcome, Reply, SESSION_END, decode_failure, encode_failure, upkeep_entry,
 };
 use super::host::Host;
-use super::session::{Session, Setback};
-use super::upkeep::Schedule;
+use super::sessions::client::{BACKLOG_LEN_MAX, Session, Setback};
+use super::sessions::upkeep::Schedule;
+use super::window::{self, Next, Window};
 use crate::keys::layout::Layout;
 use crate::store::write::waiting::{self, block_on};
 use crate::store::write::{Action, Write, lock};
 use crate::{CommandError, Error, Leadership, Position, Result};
-
-/// An attempt takes further writes only while it stays below this many bytes.
-const ATTEMPT_SIZE: usize = 4 << 20;
 
 /// There is no sign of progress while a write is on its way to the leader. Its timeout is therefore
 /// extended by `size / this rate`, in whole seconds. A write of 100 MiB gets 25 s more.
@@ -66,6 +74,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// A command is abandoned once it has been lost with this many leaders.
 const LOST_LEADERS_MAX: u32 = 2;
+
+/// The most writes that are proposed one at a time after the first loss of a leader.
+const SUSPECTS_MAX: usize = 128;
 
 /// The longest wait for the entry that closes the session. If that is lost, the replicas close the
 /// session later by themselves.
@@ -83,6 +94,8 @@ pub(crate) struct Proposer {
     last_token: Mutex<u64>,
     /// Every write up to this sequence number has an outcome, and is visible if it has succeeded.
     settled: AtomicU64,
+    /// Called when writes have settled for which no thread waits.
+    on_settled: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 /// The part of the proposer to which the group delivers outcomes. The group holds a reference to
@@ -100,18 +113,25 @@ struct State {
     /// The writes whose outcome has not been delivered.
     finished: Vec<(Job, Result<Reply>)>,
     session: Session,
+    window: Window,
+    /// Whether the proposer's thread will wake up for the writes that the window holds back.
+    has_alarm: bool,
     upkeep: Schedule,
     /// The last attempt with an upkeep entry, until its outcome is known.
     upkeep_token: Option<u64>,
     last_sequence: u64,
-    /// The sequence number of the last write whose ticket was dropped before it had settled.
+    /// The sequence number of the last write that the proposer's thread must settle.
     last_unawaited: u64,
     /// The highest index in a final reply, and when the last such reply arrived.
     last_index: Index,
     last_reply: Instant,
-    /// The number of jobs at the front that are proposed one at a time. They have failed together,
-    /// and this finds out which of them succeed alone.
+    /// The number of jobs at the front that are proposed one at a time. They were lost together
+    /// with a leader, and this finds out whether one of them is the cause.
     singles: usize,
+    /// The sequence number of the last write whose loss with a leader was not counted.
+    last_spared: u64,
+    /// When writes last timed out, and their error.
+    last_timeout: Option<(Instant, Error)>,
     /// The leadership that this node knew when an attempt was last lost.
     last_loss: Option<Leadership>,
     is_stopped: bool,
@@ -124,7 +144,17 @@ struct Job {
     /// The number of leaders that have died or stalled while this write was in flight.
     lost_leaders: u32,
     /// Receives the outcome, and an index that covers this write and all earlier ones.
-    reply: async_channel::Sender<(Result<Reply>, Index)>,
+    reply: oneshot::Sender<(Result<Reply>, Index)>,
+}
+
+/// The finished writes that the proposer's thread will settle next.
+struct Settling {
+    /// Those of them whose outcome has not been delivered.
+    finished: Vec<(Job, Result<Reply>)>,
+    /// The last sequence number, and the index that this node must apply.
+    sequence: u64,
+    index: Index,
+    deadline: Instant,
 }
 
 /// A write that has its place in the order. It may stay queued until the ticket is waited for or
@@ -132,22 +162,32 @@ struct Job {
 pub(crate) struct Ticket {
     proposer: Arc<Proposer>,
     sequence: u64,
-    outcome: async_channel::Receiver<(Result<Reply>, Index)>,
+    outcome: oneshot::Receiver<(Result<Reply>, Index)>,
+    /// The outcome, if it has been taken from the channel.
+    received: Option<(Result<Reply>, Index)>,
     /// Keeps the write alive until it has settled, because speculative transactions read it.
     write: Arc<Write>,
 }
 
 impl Ticket {
-    /// Completes once the write has an outcome.
-    #[cfg(feature = "simulation")]
-    pub(crate) async fn finished(&self) {
-        self.proposer.finished(self.sequence).await;
+    pub(crate) fn sequence(&self) -> u64 {
+        self.sequence
     }
 
-    pub(crate) fn wait(self) -> Result<Position> {
+    /// Completes once the write has an outcome.
+    #[cfg(feature = "simulation")]
+    pub(crate) async fn finished(&mut self) {
         self.proposer.send();
-        let outcome = block_on(Duration::MAX, self.outcome.recv());
-        let (reply, index) = outcome.and_then(Result::ok).ok_or(Error::Unknown)?;
+        self.received = (&mut self.outcome).await.ok();
+    }
+
+    pub(crate) fn wait(mut self) -> Result<Position> {
+        let outcome =
+            self.received.take().or_else(|| self.outcome.try_recv().ok()?).or_else(|| {
+                self.proposer.send();
+                block_on(Duration::MAX, &mut self.outcome)?.ok()
+            });
+        let (reply, index) = outcome.ok_or(Error::Unknown)?;
         self.proposer.host.observe_outcome(self.sequence, &reply);
         self.proposer.settle(self.sequence, index);
 
@@ -168,9 +208,7 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         // If nobody has waited, the thread must propose and settle the write.
         if self.proposer.settled() < self.sequence {
-            let mut state = lock(&self.proposer.queue.state);
-            state.last_unawaited = state.last_unawaited.max(self.sequence);
-            self.proposer.queue.has_work.notify(1);
+            self.proposer.settle_in_background(self.sequence);
         }
     }
 }
@@ -181,6 +219,8 @@ impl Proposer {
             jobs: VecDeque::new(),
             finished: Vec::new(),
             session: Session::new(host.id(), waiting::random() as u32),
+            window: Window::new(host.window_size(), waiting::now()),
+            has_alarm: false,
             upkeep: Schedule::new(waiting::now()),
             upkeep_token: None,
             last_sequence: 0,
@@ -188,6 +228,8 @@ impl Proposer {
             last_index: Index(0),
             last_reply: waiting::now(),
             singles: 0,
+            last_spared: 0,
+            last_timeout: None,
             last_loss: None,
             is_stopped: false,
         };
@@ -200,6 +242,7 @@ impl Proposer {
             queue: queue.into(),
             last_token: 0.into(),
             settled: 0.into(),
+            on_settled: OnceLock::new(),
         })
     }
 
@@ -209,6 +252,9 @@ impl Proposer {
         write: Arc<Write>,
         then: impl FnOnce(u64),
     ) -> Result<Ticket> {
+        let (reply, outcome) = oneshot::channel();
+        let cost = window::cost(&write);
+
         let mut state = lock(&self.queue.state);
         if state.is_stopped {
             return Err(Error::Closed);
@@ -217,10 +263,10 @@ impl Proposer {
         let sequence = state.last_sequence;
         then(sequence);
 
-        let (reply, outcome) = async_channel::bounded(1);
         let submitted = waiting::now();
+        state.window.push(cost);
         state.jobs.push_back(Job { write: Arc::clone(&write), submitted, lost_leaders: 0, reply });
-        Ok(Ticket { proposer: Arc::clone(self), sequence, outcome, write })
+        Ok(Ticket { proposer: Arc::clone(self), sequence, outcome, received: None, write })
     }
 
     /// Proposes the queued writes for which the session has room.
@@ -233,53 +279,89 @@ impl Proposer {
     /// Returns false if there was nothing to submit.
     fn submit_attempt(&self) -> bool {
         // Under load most writers have nothing to submit, and should not sleep behind one that has.
-        if lock(&self.queue.state).next_attempt().is_empty() {
+        if self.queue.due_attempt(&mut lock(&self.queue.state)).is_none() {
             return false;
         }
 
         let mut token = lock(&self.last_token);
+        let version = self.host.cluster_version();
+        let window_size = self.host.window_size();
+
         let mut state = lock(&self.queue.state);
-        let positions = state.next_attempt();
-        if positions.is_empty() {
-            return false;
+        state.window.resize(window_size);
+        if version >= Some(ClusterVersion::ORDERED_SESSIONS)
+            || canary!("library/cluster-version-ignored")
+        {
+            state.session.allow_ordered();
         }
+        let Some(positions) = self.queue.due_attempt(&mut state) else { return false };
 
         *token += 1;
-        let first = state.last_finished() + 1 + positions.start as u64;
-        let (mut entries, writes) = match state.session.begin_opening(*token) {
-            Some(entry) => (vec![entry], Vec::new()),
-            None => (
-                state.session.begin_attempt(*token, positions.len()),
-                state
-                    .jobs
-                    .range(positions)
-                    .map(|job| (Arc::clone(&job.write), job.lost_leaders))
-                    .collect(),
-            ),
-        };
+        let oldest = state.last_finished() + 1;
+        let first = oldest + positions.start as u64;
+        let opening = state.session.begin_opening(*token);
+        let mut requests = Vec::new();
+        if opening.is_none() {
+            let labels = state.session.begin_attempt(*token, positions.len());
+            let jobs = state.jobs.range(positions.clone()).zip(labels);
+            requests
+                .extend(jobs.map(|(job, label)| (label, Arc::clone(&job.write), job.lost_leaders)));
+            state.window.note_attempt(waiting::now());
+        }
+        let is_full = state.window.is_full(state.session.sent());
 
-        // The upkeep comes last, because the leader postpones the commands that follow it.
-        if let Some(received) = state.session.last_finished()
-            && state.upkeep.take_due(waiting::now())
-        {
-            entries.push(upkeep_entry(received));
+        let upkeep =
+            state.session.last_finished().filter(|_| state.upkeep.take_due(waiting::now()));
+        if upkeep.is_some() {
             state.upkeep_token = Some(*token);
         }
 
         // The group's threads need the state, so it is not locked while large writes are copied.
+        // The upkeep comes last, because the leader postpones the commands that follow it.
         drop(state);
-        for (entry, (write, lost_leaders)) in entries.iter_mut().zip(writes) {
-            encode_into(entry, &write, lost_leaders);
-        }
+        let requests = requests.into_iter().map(|(label, write, lost_leaders)| {
+            let mut entry = label.new_entry(body_len_max(&write));
+            encode_into(&mut entry, &write, lost_leaders);
+            entry
+        });
+        let entries = opening.into_iter().chain(requests).chain(upkeep.map(upkeep_entry)).collect();
 
         let tag = Tag { sequence: *token, ..Tag::default() };
         let waiter = Waiter { tag, format: 0, replies: Vec::new(), sink: self.queue.clone() };
         self.host.submit(first, entries, waiter);
+        if is_full {
+            self.host.observe_full_window(oldest..oldest + positions.end as u64);
+        }
         true
     }
 
     pub(crate) fn settled(&self) -> u64 {
         self.settled.load(Ordering::Acquire)
+    }
+
+    /// Has the writes up to `sequence` proposed and settled, although no thread waits for them.
+    /// The function from [`on_settled`](Self::on_settled) is called as they settle.
+    pub(crate) fn settle_in_background(&self, sequence: u64) {
+        let mut state = lock(&self.queue.state);
+        state.last_unawaited = state.last_unawaited.max(sequence);
+
+        // Otherwise the next outcome wakes the thread.
+        if state.last_finished() > self.settled() || state.needs_thread() {
+            self.queue.has_work.notify(1);
+        }
+    }
+
+    /// Sets a function that must not block. Only the first call has an effect.
+    pub(crate) fn on_settled(&self, wake: Box<dyn Fn() + Send + Sync>) {
+        let _ = self.on_settled.set(wake);
+    }
+
+    /// Returns a time and an error, if writes have ever timed out. A write that has waited for room
+    /// in the window since before that time should fail with the error. It would otherwise wait for
+    /// one timeout after another, if it is many windows behind.
+    pub(crate) fn overdue(&self) -> Option<(Instant, Error)> {
+        let (timed_out, error) = lock(&self.queue.state).last_timeout.clone()?;
+        Some((timed_out.checked_sub(self.timeout / 2)?, error))
     }
 
     pub(crate) fn wait_until_settled(&self, sequence: u64) {
@@ -312,19 +394,34 @@ impl Proposer {
             return;
         }
 
-        // The leader's answer can arrive before this node has applied the entries. Waiting lets the
-        // caller find its write in the change feed, and the next transaction in its snapshot.
-        block_on(APPLY_WAIT, async {
-            loop {
-                // Listen before looking, so that an entry that is applied in between is noticed.
-                let progress = self.host.progress();
-                if self.host.engine().applied() >= index || self.host.failure().is_some() {
-                    return;
-                }
+        block_on(APPLY_WAIT, self.applied(index));
+        self.mark_settled(sequence);
+    }
+
+    /// Returns whether it is pointless to wait for this node to apply the log up to `index`.
+    fn has_applied(&self, index: Index) -> bool {
+        self.host.engine().applied() >= index || self.host.failure().is_some()
+    }
+
+    /// The leader's answer can arrive before this node has applied the entries. Waiting for that lets
+    /// the caller find its write in the change feed, and the next transaction in its snapshot.
+    async fn applied(&self, index: Index) {
+        while !self.has_applied(index) {
+            // Listen before looking again, so that an entry that is applied in between is noticed.
+            let progress = self.host.progress();
+            if !self.has_applied(index) {
                 progress.await;
             }
-        });
-        self.settled.fetch_max(sequence, Ordering::AcqRel);
+        }
+    }
+
+    fn mark_settled(&self, sequence: u64) {
+        let before = self.settled.fetch_max(sequence, Ordering::AcqRel);
+        if let Some(on_settled) = self.on_settled.get()
+            && lock(&self.queue.state).last_unawaited > before
+        {
+            on_settled();
+        }
     }
 
     /// Returns the error for a write that the replicas have refused.
@@ -372,21 +469,30 @@ impl Proposer {
 
     /// The body of the thread.
     pub(crate) fn run(&self) {
+        let mut settling: Option<Settling> = None;
         loop {
+            // Settling comes before waking the writers. Otherwise each would wake up only to wait
+            // for the same entries.
+            let is_over = |first: &mut Settling| {
+                self.has_applied(first.index) || waiting::now() >= first.deadline
+            };
+            if let Some(Settling { finished, sequence, index, .. }) = settling.take_if(is_over) {
+                self.look_for_backlog();
+                self.mark_settled(sequence);
+                self.queue.deliver(finished, index);
+            }
+
             self.send();
             let mut state = lock(&self.queue.state);
             let has_unsettled = state.last_unawaited.min(state.last_finished()) > self.settled();
-            if has_unsettled || !state.finished.is_empty() {
-                let finished = std::mem::take(&mut state.finished);
-                let sequence = state.last_finished();
-                let index = state.last_index;
-                drop(state);
-
-                // Settling comes before waking the writers. Otherwise each would wake up only to
-                // wait for the same entries.
-                self.settle(sequence, index);
-                self.queue.deliver(finished, index);
-            } else if state.is_stopped && state.jobs.is_empty() {
+            if settling.is_none() && (has_unsettled || !state.finished.is_empty()) {
+                settling = Some(Settling {
+                    finished: std::mem::take(&mut state.finished),
+                    sequence: state.last_finished(),
+                    index: state.last_index,
+                    deadline: waiting::now() + APPLY_WAIT,
+                });
+            } else if settling.is_none() && state.is_stopped && state.jobs.is_empty() {
                 return;
             } else if let Some(setback) = state.session.setback().cloned() {
                 drop(state);
@@ -400,15 +506,49 @@ impl Proposer {
                 if self.is_late(&state) {
                     self.give_up(state, &error);
                 }
-            } else if state.next_attempt().is_empty() {
-                // Sleep until the first job times out. A new write need not wake this thread,
-                // because it times out later than that.
-                let left = self.timeout.saturating_sub(self.waited(&state)).max(RETRY_PAUSE);
-                let has_work = self.queue.has_work.listen();
-                drop(state);
-                block_on(left, has_work);
+            } else {
+                self.sleep(state, settling.as_ref());
             }
         }
+    }
+
+    fn look_for_backlog(&self) {
+        // Asking the replica takes time, and a process with few writes is not limited anyway.
+        let is_busy = lock(&self.queue.state).jobs.len() > BACKLOG_LEN_MAX;
+        let entries = if is_busy { self.host.apply_backlog() } else { 0 };
+        lock(&self.queue.state)
+            .session
+            .note_backlog(usize::try_from(entries).unwrap_or(usize::MAX));
+    }
+
+    /// Waits until the thread may have work.
+    fn sleep(&self, mut state: MutexGuard<'_, State>, settling: Option<&Settling>) {
+        // A new write need not wake this thread, because it times out later than the first job.
+        let mut left = self.timeout.saturating_sub(self.waited(&state)).max(RETRY_PAUSE);
+        let until = |time: Instant| time.saturating_duration_since(waiting::now());
+        match state.next_attempt() {
+            Next::Now(_) => return,
+            Next::At(due) => {
+                state.has_alarm = true;
+                left = left.min(until(due));
+            }
+            Next::Nothing => state.has_alarm = false,
+        }
+
+        let mut has_work = self.queue.has_work.listen();
+        drop(state);
+        let Some(settling) = settling else {
+            block_on(left, has_work);
+            return;
+        };
+
+        // A replica that lags must not keep this thread from proposing later writes.
+        let mut applied = pin!(self.applied(settling.index));
+        let either = poll_fn(|context| match Pin::new(&mut has_work).poll(context) {
+            Poll::Pending => applied.as_mut().poll(context),
+            ready => ready,
+        });
+        block_on(left.min(until(settling.deadline)), either);
     }
 
     fn is_late(&self, state: &State) -> bool {
@@ -472,18 +612,47 @@ impl Proposer {
         }
 
         state.note_lost_leader(&setback, leadership);
+        let was_alone = state.session.sent() <= 1;
         state.session.resume();
-        if is_lasting && state.singles == 0 && state.jobs.len() > 1 {
-            // A full disk still accepts deletions, which must not fail with the other writes.
-            state.singles = state.jobs.len();
-        } else if is_lasting && !state.jobs.is_empty() {
-            state.finish_first(Err(error));
+
+        // A write fails only if it is refused by itself. A full disk still accepts deletions, which
+        // must not fail with the other writes.
+        if is_lasting && !state.jobs.is_empty() {
+            state.session.start_alone();
+            if was_alone {
+                self.refuse_first(&mut state, &error);
+            }
+        }
+    }
+
+    /// Fails the first write, and those directly behind it that would get the same error. Proposing
+    /// each of a full window alone would leave no time for the writes that can succeed.
+    fn refuse_first(&self, state: &mut State, error: &Error) {
+        let refused = Arc::clone(&state.jobs[0].write);
+        let is_alike = |job: &Job| match (error, &job.write.action) {
+            (Error::DiskFull(_), Action::Batch(batch)) => {
+                let has_put = batch.ops().any(|op| matches!(op.kind, OpKind::Put(_)));
+                has_put && job.write.size() >= refused.size()
+            }
+            (Error::Command(CommandError::NoMachine), Action::Command(_)) => {
+                waiting::since(job.submitted) >= self.timeout / 2
+            }
+            _ => false,
+        };
+
+        state.finish_first(Err(error.clone()));
+        while state.jobs.front().is_some_and(is_alike) {
+            state.finish_first(Err(error.clone()));
         }
     }
 
     /// Fails the writes that may have taken effect with `Error::Unknown`, and the others with
     /// `error` if they have timed out.
     fn give_up(&self, mut state: MutexGuard<'_, State>, error: &Error) {
+        if !state.jobs.is_empty() && self.waited(&state) + RETRY_PAUSE >= self.timeout {
+            state.last_timeout = Some((waiting::now(), error.clone()));
+        }
+
         for _ in 0..state.session.give_up() {
             state.finish_first(Err(Error::Unknown));
         }
@@ -494,24 +663,23 @@ impl Proposer {
 }
 
 impl State {
-    /// Returns the positions of the jobs that can be proposed together now.
-    fn next_attempt(&self) -> Range<usize> {
-        let room = self.session.room();
-        assert!(room.start <= self.jobs.len(), "each request in flight has its write");
-        let end = room.end.min(self.jobs.len()).min(if self.singles > 0 { 1 } else { usize::MAX });
-
-        // Every writer asks, so the usual answer under load must not take a pass over the queue.
-        if !self.session.is_worth_attempt(end.saturating_sub(room.start)) {
-            return 0..0;
+    fn next_attempt(&self) -> Next {
+        let mut room = self.session.room();
+        if self.singles > 0 {
+            room.end = room.end.min(1);
+        } else if self.last_finished() < self.last_spared {
+            room.end = room.end.min(SUSPECTS_MAX);
         }
+        self.window.next(room, self.session.attempts_in_flight(), waiting::now)
+    }
 
-        let mut size = 0;
-        let fits = |position: &usize| {
-            size += self.jobs[*position].write.size();
-            *position == room.start || size <= ATTEMPT_SIZE
-        };
-        let count = (room.start..end).take_while(fits).count();
-        if self.session.is_worth_attempt(count) { room.start..room.start + count } else { 0..0 }
+    /// Returns whether the proposer's thread has an attempt to start or to repeat.
+    fn needs_thread(&self) -> bool {
+        match self.next_attempt() {
+            Next::Now(_) => true,
+            Next::At(_) => !self.has_alarm,
+            Next::Nothing => self.session.setback().is_some(),
+        }
     }
 
     /// Returns for how long the first job has waited without any reply from the group.
@@ -530,11 +698,17 @@ impl State {
         // A second unknown outcome under the same leader is the fault of the network.
         let is_same_leader = std::mem::replace(&mut self.last_loss, leadership) == leadership
             && *setback == Setback::Failed(Failure::Unknown);
+        if !self.jobs.range(..lost).any(|job| matches!(job.write.action, Action::Command(_))) {
+            return;
+        }
+        if lost > SUSPECTS_MAX {
+            self.last_spared = self.last_finished() + lost as u64;
+            return;
+        }
+
+        self.singles = self.singles.max(lost);
         for job in self.jobs.range_mut(..lost) {
             job.lost_leaders += u32::from(job.lost_leaders == 0 || !is_same_leader);
-            if matches!(job.write.action, Action::Command(_)) {
-                self.singles = self.singles.max(lost);
-            }
         }
     }
 
@@ -552,7 +726,12 @@ impl State {
         }
 
         let job = self.jobs.pop_front().expect("each outcome has a write");
+        self.window.pop();
         self.singles = self.singles.saturating_sub(1);
+        if self.jobs.is_empty() {
+            self.session.end_slow_start();
+        }
+
         if let Ok(reply) = &outcome {
             self.last_index = self.last_index.max(reply.index);
             self.last_reply = waiting::now();
@@ -563,12 +742,26 @@ impl State {
 }
 
 impl Queue {
+    /// Returns the positions of the writes that can be proposed now. If the window holds some back,
+    /// it makes sure that the proposer's thread sends them in time.
+    fn due_attempt(&self, state: &mut State) -> Option<Range<usize>> {
+        match state.next_attempt() {
+            Next::Now(positions) => return Some(positions),
+            Next::At(_) if !state.has_alarm => {
+                state.has_alarm = true;
+                self.has_work.notify(1);
+            }
+            Next::At(_) | Next::Nothing => {}
+        }
+        None
+    }
+
     /// Wakes the writers. The state must not be locked, because they need it next.
     fn deliver(&self, finished: Vec<(Job, Result<Reply>)>, last_index: Index) {
         self.has_finished.notify(usize::MAX);
         for (job, outcome) in finished {
             // The ticket may have been dropped, like that of the request which releases a key lock.
-            let _ = job.reply.try_send((outcome, last_index));
+            let _ = job.reply.send((outcome, last_index));
         }
     }
 }
@@ -592,10 +785,7 @@ impl CompletionSink for Queue {
         }
 
         // The group must not be called from here, so the next attempt is left to the thread.
-        let has_work = has_unawaited
-            || state.is_stopped
-            || state.session.setback().is_some()
-            || !state.next_attempt().is_empty();
+        let has_work = has_unawaited || state.is_stopped || state.needs_thread();
         let finished = std::mem::take(&mut state.finished);
         let last_index = state.last_index;
         drop(state);
@@ -618,6 +808,17 @@ impl CompletionSink for Signal {
         let _ = self.0.try_send(());
         false
     }
+}
+
+/// Returns about the length of the body for `write`, so that its entry is allocated once.
+fn body_len_max(write: &Write) -> usize {
+    const FIELDS_LEN: usize = 8;
+    let len = match &write.action {
+        Action::Batch(batch) => batch.encoded().len(),
+        Action::Command(command) => command.bytes().len(),
+        _ => 0,
+    };
+    FIELDS_LEN + len + write.reads.as_ref().map_or(0, |reads| reads.proof.len())
 }
 
 /// Appends the body of the request for `write`, which has been lost with `lost_leaders` leaders.

@@ -19,6 +19,9 @@ use crate::store::write::history::WriteSet;
 /// The memory for the recorded keys, in bytes. A `WriteSet` holds those of one write.
 const SIZE_MAX: usize = 16 << 20;
 
+/// Hashing a part of a proof again usually takes less time than comparing it with this many writes.
+const WRITES_PER_PART: usize = 1024;
+
 #[derive(Default)]
 pub(crate) struct RecentWrites {
     /// Every write after this index is in `writes`. It is `None` before the first entry.
@@ -52,15 +55,23 @@ impl RecentWrites {
         }
     }
 
-    /// Returns for each range of a proof whether a later entry has written to it, if that is known.
+    /// Returns for each range of a proof whether a later entry has written to it, unless that is
+    /// unknown, or reading the ranges again is faster.
     pub(crate) fn written(&self, proof: &Proof) -> Option<Vec<bool>> {
         if proof.at < self.complete_after? && !canary!("library/recent-writes-trusted-too-far") {
             return None;
         }
 
+        // A transaction in a full window has thousands of writes between its snapshot and its entry.
+        let first = self.writes.partition_point(|(index, _)| *index <= proof.at);
+        let later = self.writes.range(first..).map(|(_, write_set)| write_set);
+        if later.len() > proof.part_count() * WRITES_PER_PART {
+            return None;
+        }
+
         let mut written = vec![false; proof.reads.ranges().len()];
-        let later = self.writes.iter().rev().take_while(|(index, _)| *index > proof.at);
-        for positions in later.flat_map(|(_, write_set)| proof.reads.changed_by(write_set)) {
+        let suspects = later.filter(|write_set| proof.reads.may_intersect(write_set));
+        for positions in suspects.flat_map(|write_set| proof.reads.changed_by(write_set)) {
             written[positions].fill(true);
         }
         Some(written)

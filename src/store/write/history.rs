@@ -240,8 +240,13 @@ impl ReadSet {
     }
 
     pub(crate) fn intersects(&self, write_set: &WriteSet) -> bool {
-        self.filter.may_overlap(write_set.filter)
+        self.may_intersect(write_set)
             && self.changed_by(write_set).any(|positions| !positions.is_empty())
+    }
+
+    /// A quick test that holds for every write that [intersects](Self::intersects), and a few others.
+    pub(crate) fn may_intersect(&self, write_set: &WriteSet) -> bool {
+        self.filter.may_overlap(write_set.filter)
     }
 
     /// Returns, for each operation of a write, the positions of the ranges that it changes.

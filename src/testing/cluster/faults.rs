@@ -45,6 +45,8 @@ const JUMPS_MAX: [u64; 4] = [100 * MILLISECOND, 500 * MILLISECOND, 5 * SECOND, 6
 pub(super) enum Fault {
     /// A crash or a partition.
     Strike,
+    /// The same, aimed at the leader, and not repeated.
+    StrikeLeader,
     /// A pause, a transfer or an ambush.
     Interrupt,
     /// The leadership returns to a node that has handed it over.
@@ -110,6 +112,11 @@ pub(super) fn inject(world: &mut World, fault: Fault) {
         Fault::ReportUnknown(waiter) => waiter.fail(Failure::Unknown),
         _ if !world.has_faults => {}
         Fault::Strike => strike(world),
+        Fault::StrikeLeader => {
+            if let Some(id) = leader(world) {
+                world.strike_at(id);
+            }
+        }
         Fault::Interrupt => interrupt(world),
         Fault::TransferTo(id) => hand_over(world, AdminCommand::Transfer(NodeId::hosting(id))),
         Fault::JumpClock => jump_clock(world),
@@ -250,6 +257,14 @@ pub(super) fn on_run(world: &mut World, id: ReplicaId) {
 
         let ms = duration / MILLISECOND;
         note(world, format_args!("node {id} runs a command, and is cut off for {ms} ms"));
+    }
+}
+
+/// Called when a process has filled its window. The writes stay in flight for only a few
+/// milliseconds, so a failover is aimed at them.
+pub(super) fn on_full_window(world: &mut World) {
+    if happens(world, FaultClass::Kills, 300) {
+        schedule(world, 0, 5, Fault::StrikeLeader);
     }
 }
 

@@ -9,24 +9,27 @@
 //! the oldest snapshot that is recent enough, and has some commands run twice.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use event_listener::Event;
 use strandline_engine as engine;
 use strandline_engine::{Index, View};
+use strandline_replication::cluster::ClusterVersion;
 use strandline_replication::group::{
     Delay, GroupMember, NodeId, Proposal, Refusal, Shared, Waiter,
 };
 use strandline_simulation::world::swarm::{FaultClass, Swarm};
-use strandline_simulation::world::time::{Clock, Time};
+use strandline_simulation::world::time::{Clock, MILLISECOND, Time};
 
 use super::audit::ProcessId;
 use super::program::Run;
 use crate::store::log::Wait;
 use crate::store::replicated_log::format::Reply;
 use crate::store::replicated_log::host::{Host, RealHost};
+use crate::store::replicated_log::window::WINDOW_SIZE_MAX;
 use crate::store::write::lock;
 use crate::{Error, Leadership, Result};
 
@@ -38,6 +41,12 @@ const VIEWS_MAX: usize = 256;
 
 /// During the faults, one run of a command in this many is discarded.
 const DISCARDS_ONE_IN: u64 = 10;
+
+/// A process learns of a new cluster version within this many microseconds.
+const VERSION_DELAY_MAX: u64 = 300 * MILLISECOND;
+
+/// The default window holds at least this many small writes.
+const LARGE_WINDOW_LEN: u64 = 8192;
 
 /// The refusal that a fault injects. The proposer does not retry after it, and a simulated replica
 /// has no cause for it. The program sees it as the lack of a majority.
@@ -65,6 +74,13 @@ pub(super) struct SimulatedHost {
     /// The number of reads and writes that have failed.
     failures: AtomicU64,
     requests: Mutex<Vec<Request>>,
+    /// When this process learns that the cluster version has been raised.
+    upgrade: Option<Time>,
+    /// The sequence numbers of the last full window, until one of them is proposed again.
+    full_window: Mutex<Range<u64>>,
+    /// Whether the window has become full since the event loop last asked.
+    has_filled_window: AtomicBool,
+    apply_backlog: AtomicU64,
     /// The last entry that is applied, and the last one that is committed in the log.
     indexes: Mutex<(Index, Index)>,
     /// The leader as the replica knows it, and as the program has been told.
@@ -85,7 +101,13 @@ impl SimulatedHost {
     ) -> Self {
         let db = member.replica().engine().clone();
         let unknown = Leadership { is_leader: false, leader: None, term: 0 };
+        let learn = |raised: Time| raised.after(run.scheduler.random(VERSION_DELAY_MAX));
+
         Self {
+            upgrade: run.program.setup.upgrade.map(learn),
+            full_window: Mutex::default(),
+            has_filled_window: AtomicBool::new(false),
+            apply_backlog: AtomicU64::new(0),
             process,
             indexes: Mutex::new((db.applied(), db.applied())),
             db,
@@ -109,6 +131,10 @@ impl SimulatedHost {
         std::mem::take(&mut lock(&self.requests))
     }
 
+    pub(super) fn take_filled_window(&self) -> bool {
+        self.has_filled_window.swap(false, Ordering::Relaxed)
+    }
+
     pub(super) fn suspend_timeouts_until(&self, end: Time) {
         let mut stalled_until = lock(&self.stalled_until);
         *stalled_until = stalled_until.max(Some(end));
@@ -129,6 +155,10 @@ impl SimulatedHost {
             }
             views.push_back(Arc::new(self.db.view()));
         }
+    }
+
+    pub(super) fn set_apply_backlog(&self, entries: u64) {
+        self.apply_backlog.store(entries, Ordering::Relaxed);
     }
 
     pub(super) fn set_clock(&self, clock: Clock) {
@@ -192,7 +222,22 @@ impl Host for SimulatedHost {
         self.shared.time().at(steady_us).unwrap_or_else(|| self.wall_ms())
     }
 
+    fn cluster_version(&self) -> Option<ClusterVersion> {
+        let is_raised = self.upgrade.is_none_or(|learned| self.run.scheduler.time() >= learned);
+        Some(if is_raised { ClusterVersion::NEWEST } else { ClusterVersion::TIME_RESET })
+    }
+
+    fn window_size(&self) -> usize {
+        self.run.program.setup.window_size.unwrap_or(WINDOW_SIZE_MAX)
+    }
+
     fn submit(&self, first: u64, mut entries: Vec<Vec<u8>>, waiter: Waiter) {
+        let mut full_window = lock(&self.full_window);
+        if full_window.contains(&first) {
+            *full_window = Range::default();
+            lock(&self.run.audit).stats.retried_windows += 1;
+        }
+
         for (sequence, entry) in (first..).zip(&mut entries) {
             lock(&self.run.audit).mark(self.process, sequence, entry);
         }
@@ -244,6 +289,10 @@ impl Host for SimulatedHost {
         Ok(lock(&self.indexes).1)
     }
 
+    fn apply_backlog(&self) -> u64 {
+        self.apply_backlog.load(Ordering::Relaxed)
+    }
+
     fn leadership(&self) -> Result<Leadership> {
         Ok(*lock(&self.announced))
     }
@@ -278,6 +327,14 @@ impl Host for SimulatedHost {
     fn observe_outcome(&self, sequence: u64, outcome: &Result<Reply>) {
         self.failures.fetch_add(u64::from(outcome.is_err()), Ordering::Relaxed);
         lock(&self.run.audit).record_outcome(self.process, sequence, outcome);
+    }
+
+    fn observe_full_window(&self, sequences: Range<u64>) {
+        let stats = &mut lock(&self.run.audit).stats;
+        stats.full_windows += 1;
+        stats.large_windows += u64::from(sequences.end - sequences.start >= LARGE_WINDOW_LEN);
+        *lock(&self.full_window) = sequences;
+        self.has_filled_window.store(true, Ordering::Relaxed);
     }
 
     fn discards_run(&self) -> bool {

@@ -39,7 +39,7 @@ use super::cases::{CLUSTER_CASE, REPLAY, replay_line};
 use super::catch;
 use crate::{Db, Machine};
 
-pub use program::Client;
+pub use program::{Client, Setup};
 pub use report::Report;
 pub use speculation::Speculation;
 
@@ -246,7 +246,7 @@ where
     /// Like [`cluster_test`].
     #[track_caller]
     pub fn run(self, check: impl Fn(&Db, &S) -> Result<(), E> + Send + Sync + 'static) -> Report {
-        run_seeds(&self.into_program(check, |_| Ok(())))
+        run_seeds(&self.into_program(check, |_| Ok(()), Setup::default()))
     }
 
     /// Runs one seed for Strandline's own simulator. `check_replica` gets the state after each
@@ -256,16 +256,18 @@ where
         self,
         check: impl Fn(&Db, &S) -> Result<(), E> + Send + Sync + 'static,
         check_replica: fn(&dyn Read) -> CheckResult,
+        setup: Setup,
         swarm: &Swarm,
         is_printed: bool,
     ) -> RunResult {
-        simulate(self.into_program(check, check_replica), swarm, is_printed).result
+        simulate(self.into_program(check, check_replica, setup), swarm, is_printed).result
     }
 
     fn into_program(
         self,
         check: impl Fn(&Db, &S) -> Result<(), E> + Send + Sync + 'static,
         check_replica: fn(&dyn Read) -> CheckResult,
+        setup: Setup,
     ) -> Arc<Program> {
         Arc::new(Program {
             versions: self.versions,
@@ -274,6 +276,7 @@ where
                 catch(|| check(db, notes.downcast_ref().expect("the notes have this type")))
             }),
             check_replica,
+            setup,
         })
     }
 }

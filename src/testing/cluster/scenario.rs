@@ -291,7 +291,10 @@ impl Scenario for Cluster {
         world.state.run.scheduler.advance(world.queue.now());
 
         if let Some(process) = world.process(id) {
-            process.program.host().set_committed(process.group.shared().published());
+            let status = process.group.replica().status();
+            let host = process.program.host();
+            host.set_apply_backlog(status.committed.0.saturating_sub(status.applied.0));
+            host.set_committed(process.group.shared().published());
         }
         lock(&world.state.run.audit).verdict()
     }
@@ -482,6 +485,9 @@ fn run_threads(world: &mut World, id: ReplicaId) -> CheckResult {
 
     lock(&world.state.run.audit).verdict()?;
     pass_requests(world, id, requests);
+    if process(world, id).host().take_filled_window() {
+        faults::on_full_window(world);
+    }
     Ok(())
 }
 

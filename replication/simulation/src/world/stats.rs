@@ -118,6 +118,14 @@ stats! {
     scans,
     /// Sessions opened.
     sessions,
+    /// Processes of the library that replaced their session because the cluster version rose.
+    upgraded_sessions,
+    /// Proposals that filled the window of their process, so that further writes had to wait.
+    full_windows,
+    /// Full windows with at least 8,192 writes.
+    large_windows,
+    /// Full windows of which writes had to be proposed again.
+    retried_windows,
     /// Writes acknowledged.
     acknowledged,
     /// Calls that were rejected and abandoned.

@@ -29,8 +29,12 @@ impl ClusterVersion {
     /// Adds the request with which the library resets the time of a replicated store.
     pub const TIME_RESET: Self = Self(2);
 
+    /// Adds the library's ordered sessions, in which a process can have thousands of writes in
+    /// flight.
+    pub const ORDERED_SESSIONS: Self = Self(3);
+
     /// The newest version that this program supports. `docs/format/README.md` says when to raise it.
-    pub const NEWEST: Self = Self(2);
+    pub const NEWEST: Self = Self(3);
 
     /// Checks that a program with this version may use data that has the `required` one.
     ///

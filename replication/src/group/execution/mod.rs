@@ -515,6 +515,12 @@ impl Pipeline {
         (has_work && can_start && has_room).then_some(term)
     }
 
+    /// Moves the queued proposals of one node behind all others. Doing this after each proposal
+    /// makes the nodes take turns. The sort is stable, so each node keeps its own order.
+    fn let_others_go_first(&mut self, origin: Option<NodeId>) {
+        self.queue.make_contiguous().sort_by_key(|queued| queued.origin == origin);
+    }
+
     /// Returns the start of the running round, unless that was abandoned.
     fn running_since_us(&self) -> Option<u64> {
         self.running.filter(|round| !round.is_abandoned).map(|round| round.since_us)
@@ -1342,6 +1348,11 @@ impl Running<'_> {
         let may_run = is_current && (!is_brief || next.is_brief(self.executor));
         let next = may_run.then(|| pipeline.queue.pop_front())??;
 
+        // The library's proposals are each a round, and one process can queue many seconds of them.
+        if self.execution.trigger.is_some() {
+            pipeline.let_others_go_first(next.origin);
+        }
+
         if self.execution.health.is_some() {
             pipeline.running_waiter = Some(next.proposal.waiter.duplicate());
         }
@@ -1493,6 +1504,41 @@ mod tests {
         let done: Vec<_> = lock(&sink).drain(..).map(|it| (it.tag.client, it.failure)).collect();
         assert_eq!(done, [4, 2].map(|client| (client, Some(Failure::Refused(Refusal::NoLeader)))));
         assert_eq!(lock(&execution.pipeline).queue.len(), 3);
+    }
+
+    #[test]
+    fn the_nodes_of_the_library_take_turns() {
+        let mut execution = Execution::new(Box::new(Idle), Arc::default());
+        execution.trigger = Some(|_| true);
+        let execution = Arc::new(execution);
+        execution.lead(Some(1), &Refusal::NoLeader);
+        execution.installed(1);
+
+        let sink = Arc::<Mutex<Vec<Completion>>>::default();
+        for (client, origin) in (1..).zip([None, None, None, Some(2), Some(2), Some(3)]) {
+            let tag = Tag { client, ..Tag::default() };
+            let waiter = Waiter { tag, format: 0, replies: Vec::new(), sink: sink.clone() };
+            let proposal = Proposal { entries: vec![Vec::new()], waiter };
+            execution.submit(proposal, origin.map(NodeId), 1);
+        }
+
+        let options = strandline_engine::EngineOptions { background: false, ..<_>::default() };
+        let disk = strandline_disk::SimulatedDisk::new(1);
+        let db = Engine::open_on_disk(disk, "/db".as_ref(), options).unwrap();
+        let now = Now { wall_ms: 0, steady_us: 0 };
+        let (mut round, term) = execution.start_round(&mut Idle, now, false).unwrap();
+        let running = Running {
+            execution: &execution,
+            db: &db,
+            executor: &mut Idle,
+            round: &mut round,
+            term,
+            loads: Vec::new(),
+        };
+
+        let taken = std::iter::from_fn(|| running.next(false));
+        let clients: Vec<_> = taken.map(|queued| queued.proposal.waiter.tag.client).collect();
+        assert_eq!(clients, [1, 4, 6, 2, 5, 3]);
     }
 
     #[test]

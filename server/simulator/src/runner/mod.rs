@@ -62,7 +62,7 @@ pub fn catch_panics() {
 pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
     let ended = catch_unwind(AssertUnwindSafe(|| match swarm.profile {
         profiles::SHARDED | profiles::SPREAD => driver::run(Sharded::default(), swarm, is_traced),
-        profiles::LIBRARY => crate::library::run(swarm, is_traced),
+        profiles::LIBRARY | profiles::WINDOW => crate::library::run(swarm, is_traced),
         profiles::FORMING => driver::run(Forming::default(), swarm, is_traced),
         profiles::FULL_LOG => driver::run(FullLog::default(), swarm, is_traced),
         profiles::ROLLBACK => driver::run(Rollback::default(), swarm, is_traced),

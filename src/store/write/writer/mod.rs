@@ -97,6 +97,10 @@ use crate::{Durability, Error, Options, Position, Result};
 const LOCK_ROUND_TRIPS: u32 = 4;
 const ROUND_TRIP_GUESS: Duration = Duration::from_millis(250);
 
+/// A transaction of a replicated store is compared with at most this many of its process's latest
+/// writes. Comparing each in a full window with all others would take quadratic time.
+const COMPARED_WRITES_MAX: u64 = 256;
+
 /// A larger write commits alone. It would gain little from a group, and delay the other members.
 const GROUPED_SIZE_MAX: usize = 4 << 10;
 
@@ -423,15 +427,17 @@ impl Writer {
     /// Compares the reads of a transaction with the writes after its snapshot.
     fn check_history(&self, reads: &Reads) -> Result<(), Obstacle> {
         let history = lock(&self.history);
+
+        // The replicas compare the reads by value, so this check only saves a round trip.
+        if self.log.is_replicated() {
+            let after = reads.sequence.max(history.last().saturating_sub(COMPARED_WRITES_MAX));
+            return history.conflict(after, &reads.set).map(Obstacle::Conflict).map_or(Ok(()), Err);
+        }
+
         if let Some(other) = reads.conflict_in(&history) {
             return Err(Obstacle::Conflict(other));
         }
-
-        // The replicas of a replicated store compare the reads by value, and need no history.
-        if self.log.is_local() && reads.is_older_than(&history) {
-            return Err(Obstacle::OlderThanHistory);
-        }
-        Ok(())
+        if reads.is_older_than(&history) { Err(Obstacle::OlderThanHistory) } else { Ok(()) }
     }
 
     /// Appends a valid write. `order` is the caller's guard of the `order` lock.

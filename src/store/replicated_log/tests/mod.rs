@@ -2,6 +2,9 @@
 //! the time of commands. Each rule has a canary, which is a deliberate bug that its test must
 //! notice.
 
+mod in_flight;
+mod ordered_sessions;
+
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -9,10 +12,11 @@ use std::time::Duration;
 use strandline_disk::SimulatedDisk;
 use strandline_engine as engine;
 use strandline_engine::{Entry, EntryHeader, Index, Read};
+use strandline_node::cluster::ClusterVersion;
 use strandline_node::{Failure, NodeId, Refusal, Waiter};
-use strandline_replication::group::Application;
+use strandline_replication::group::{Application, Proposal};
 
-use super::format::{Body, INTERNAL, Outcome, body_of, decode_request, request_prefix};
+use super::format::{Body, INTERNAL, Outcome, body_of, decode_request};
 use super::handler::tests::Log;
 use super::handler::{HandlerState, RequestHandler};
 use super::host::{Host, RealHost};
@@ -29,6 +33,12 @@ struct Group {
     log: Log,
     now_ms: Mutex<u64>,
     deaths: AtomicU32,
+    version: Mutex<ClusterVersion>,
+    /// While this is `Some`, it takes all proposals, which thus get no reply.
+    held: Mutex<Option<Vec<Proposal>>>,
+    backlog: Mutex<u64>,
+    /// The number of proposals that have reached the log.
+    proposals: AtomicU32,
 }
 
 struct Node(NodeId, Arc<Group>);
@@ -50,7 +60,16 @@ impl Host for Node {
         *lock(&self.1.now_ms)
     }
 
+    fn cluster_version(&self) -> Option<ClusterVersion> {
+        Some(*lock(&self.1.version))
+    }
+
     fn submit(&self, _: u64, mut entries: Vec<Vec<u8>>, waiter: Waiter) {
+        let mut held = lock(&self.1.held);
+        if let Some(held) = &mut *held {
+            return held.push(Proposal { entries, waiter });
+        }
+
         for bytes in &mut entries {
             let entry = Entry::decode(Index(0), bytes).unwrap();
             if let Some(Body::Command { bytes: command, .. }) = body_of(&entry) {
@@ -59,14 +78,14 @@ impl Host for Node {
                     return waiter.fail(Failure::Refused(Refusal::LeaderLost));
                 }
 
-                let (request, owner, _) = decode_request(entry.command).unwrap();
-                let mut result = request_prefix(entry.header, request, owner);
+                let mut result = decode_request(&entry).unwrap().0.prefix(entry.header, 0);
                 Body::Result { outcome: Outcome::Done, detail: command, batch: &[] }
                     .encode_into(&mut result);
                 *bytes = result;
             }
             EntryHeader::stamp_time(bytes, self.now_ms()).unwrap();
         }
+        self.1.proposals.fetch_add(1, Ordering::Relaxed);
         self.1.log.propose(&entries.iter().map(Vec::as_slice).collect::<Vec<_>>(), waiter);
     }
 
@@ -86,6 +105,10 @@ impl Host for Node {
 
     fn committed(&self) -> Result<Index> {
         Ok(self.engine().applied())
+    }
+
+    fn apply_backlog(&self) -> u64 {
+        *lock(&self.1.backlog)
     }
 
     fn leadership(&self) -> Result<Leadership> {
@@ -115,12 +138,33 @@ impl Host for Node {
 
 impl Group {
     fn open(disk: &Arc<SimulatedDisk>) -> Arc<Self> {
-        Arc::new(Self { log: Log::open(disk), now_ms: HOUR_MS.into(), deaths: 0.into() })
+        Arc::new(Self {
+            log: Log::open(disk),
+            now_ms: HOUR_MS.into(),
+            deaths: 0.into(),
+            version: ClusterVersion::NEWEST.into(),
+            held: Mutex::default(),
+            backlog: Mutex::default(),
+            proposals: 0.into(),
+        })
+    }
+
+    /// Returns a group for each kind of session.
+    fn of_each_version() -> [Arc<Self>; 2] {
+        [ClusterVersion::TIME_RESET, ClusterVersion::ORDERED_SESSIONS].map(|version| {
+            let group = Self::open(&SimulatedDisk::new(1));
+            *lock(&group.version) = version;
+            group
+        })
     }
 
     fn start_process(self: &Arc<Self>, node: u64) -> Process {
+        self.start_with_timeout(node, Duration::from_secs(60))
+    }
+
+    fn start_with_timeout(self: &Arc<Self>, node: u64, timeout: Duration) -> Process {
         let host = Arc::new(Node(NodeId(node), Arc::clone(self)));
-        let proposer = Proposer::new(host, Duration::from_secs(60));
+        let proposer = Proposer::new(host, timeout);
         let running = Arc::clone(&proposer);
         std::thread::spawn(move || running.run());
         Process(proposer)
@@ -178,41 +222,44 @@ fn a_command_that_kills_two_leaders_is_abandoned_and_its_neighbours_are_not() {
 
 #[test]
 fn long_replies_are_released_and_closing_removes_the_rest() {
-    let group = Group::open(&SimulatedDisk::new(1));
-    let process = group.start_process(1);
-    for _ in 0..12 {
-        process.execute(&[7; 200_000]);
-        assert!(group.replies().1 < 1_500_000);
-    }
+    for group in Group::of_each_version() {
+        let process = group.start_process(1);
+        for _ in 0..12 {
+            process.execute(&[7; 200_000]);
+            assert!(group.replies().1 < 1_500_000);
+        }
 
-    process.execute(b"last");
-    process.0.stop();
-    process.0.close_session();
-    assert_eq!(group.replies(), (0, 0));
+        process.execute(b"last");
+        process.0.stop();
+        process.0.close_session();
+        assert_eq!(group.replies(), (0, 0));
+    }
 }
 
 #[test]
 fn a_new_process_removes_the_replies_to_the_last_one_of_its_node() {
-    let group = Group::open(&SimulatedDisk::new(1));
-    for node in [1, 2, 1, 1, 2] {
-        group.start_process(node).execute(b"only");
+    for group in Group::of_each_version() {
+        for node in [1, 2, 1, 1, 2] {
+            group.start_process(node).execute(b"only");
+        }
+        assert_eq!(group.replies().0, 2);
     }
-    assert_eq!(group.replies().0, 2);
 }
 
 #[test]
 fn the_session_of_a_process_that_has_long_been_idle_is_closed() {
-    let group = Group::open(&SimulatedDisk::new(1));
-    let idle = group.start_process(1);
-    idle.execute(b"first");
+    for group in Group::of_each_version() {
+        let idle = group.start_process(1);
+        idle.execute(b"first");
 
-    // Each opening sweeps. The first of these only finds that the session has been used.
-    for expected in [2, 1] {
-        *lock(&group.now_ms) += HOUR_MS;
-        group.start_process(2).execute(b"other");
-        assert_eq!(group.replies().0, expected);
+        // Each opening sweeps. The first of these only finds that the session has been used.
+        for expected in [2, 1] {
+            *lock(&group.now_ms) += HOUR_MS;
+            group.start_process(2).execute(b"other");
+            assert_eq!(group.replies().0, expected);
+        }
+        idle.execute(b"in a new session");
     }
-    idle.execute(b"in a new session");
 }
 
 #[test]
@@ -272,7 +319,11 @@ fn the_canaries_of_commands_are_caught() {
         return;
     }
 
-    let canaries: [(&str, fn()); 7] = [
+    let canaries: [(&str, fn()); 8] = [
+        (
+            "library/replaced-session-kept",
+            in_flight::a_write_that_was_given_up_cannot_follow_one_of_the_next_session,
+        ),
         (
             "library/fatal-command-repeated",
             a_command_that_kills_two_leaders_is_abandoned_and_its_neighbours_are_not,

@@ -1,39 +1,52 @@
 //! Numbers one process's requests, so that each is executed at most once and none overtakes
-//! another. This is the client's side of a session, as in section 6.3 of the Raft dissertation.
+//! another.
 //!
 //! 1. The first proposal opens the session. The index of its entry is the session's id.
-//! 2. Requests get consecutive numbers, and are proposed in *attempts*, of which several can be in
-//!    flight. The [request handler](super::handler) refuses a request that arrives before its
-//!    predecessor, so no order of delivery can change the order of execution.
+//! 2. Requests get consecutive numbers, and are proposed in *attempts*, of which many can be in
+//!    flight. The replicas refuse a request that arrives before its predecessor, so no order of
+//!    delivery can change the order of execution.
 //! 3. After a [`Setback`], the session waits for all attempts in flight, and then starts again from
-//!    the first unfinished request. Each request keeps its number, so the request handler
-//!    recognizes one that it has already executed, and returns the cached reply.
-//! 4. If requests are given up, their proposals may still be on their way. The request handler
-//!    accepts only numbers within `SESSION_WINDOW` of the highest one that it has seen. The session
-//!    therefore skips `2 * SESSION_WINDOW` numbers. Once a later request has been executed, all
-//!    abandoned ones are too old to be accepted.
+//!    the first unfinished request. Each request keeps its number, so the replicas recognize one
+//!    that they have already executed, and return its first reply.
+//! 4. If requests are given up, their proposals may still be on their way. The session skips their
+//!    numbers. Once a later request has been executed, the replicas refuse all abandoned ones.
 //!
-//! This module does no I/O. The [proposer](super::proposer) drives it, and keeps the unfinished
-//! requests. Both identify those by their *positions*, where 0 is the oldest.
+//! A process has a bitmap session until the cluster version allows ordered ones. It then waits for
+//! its attempts in flight, and replaces the session.
+//!
+//! This module does no I/O. The proposer drives it, and keeps the unfinished requests. Both identify
+//! those by their *positions*, where 0 is the oldest.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use strandline_disk::canary;
-use strandline_engine::EntryHeader;
 use strandline_replication::Request;
 use strandline_replication::group::{Completion, Failure, NodeId, Refusal, SESSION_WINDOW};
 
-use super::format::{FOLLOWING_REQUEST, Outcome, REQUEST, Reply, opening_entry, request_prefix};
+use crate::store::replicated_log::format::{
+    Label, Outcome, Reply, SessionKind, opening_entry, ordered_opening_entry,
+};
 
-/// An attempt of any size starts while fewer than this many requests are in flight.
-const OVERLAP_MAX: usize = 4;
+/// After a setback, only this many requests may be in flight, and one more for each reply, as in
+/// TCP's slow start. A full window would otherwise be sent again and again during an election, and
+/// whenever the leader postpones commands.
+const SLOW_START_LEN: usize = 128;
+
+/// A replica has a *backlog* if it has yet to apply more than this many committed entries, which
+/// takes it a few milliseconds. A process may have this many requests in flight even then.
+pub(crate) const BACKLOG_LEN_MAX: usize = 1024;
 
 /// The numbering of one process's requests.
 #[derive(Debug)]
 pub(crate) struct Session {
     /// The first number without a final reply, or `None` until a session has been opened.
     next: Option<Request>,
+    kind: SessionKind,
+    /// The kind that the cluster version asks for.
+    wanted_kind: SessionKind,
+    /// The id of the previous session, or 0.
+    replaced: u64,
     node: NodeId,
     /// A random number that tells this session from another one with the same id.
     owner: u32,
@@ -45,6 +58,10 @@ pub(crate) struct Session {
     uncertain: usize,
     /// The requests before this position were in an attempt whose leader has failed or stalled.
     lost: usize,
+    /// The most requests in flight, after a setback or a backlog.
+    limit: usize,
+    /// During a backlog, the number of replies after which it lowers the limit.
+    backlog_replies: Option<usize>,
     setback: Option<Setback>,
 }
 
@@ -76,12 +93,17 @@ impl Session {
     pub(crate) fn new(node: NodeId, owner: u32) -> Self {
         Self {
             next: None,
+            kind: SessionKind::Bitmap,
+            wanted_kind: SessionKind::Bitmap,
+            replaced: 0,
             node,
             owner,
             attempts: VecDeque::new(),
             sent: 0,
             uncertain: 0,
             lost: 0,
+            limit: usize::MAX,
+            backlog_replies: None,
             setback: None,
         }
     }
@@ -91,44 +113,67 @@ impl Session {
         self.next.map(|next| Request { number: next.number - 1, ..next })
     }
 
+    /// Notes that every replica understands ordered sessions.
+    pub(crate) fn allow_ordered(&mut self) {
+        self.wanted_kind = SessionKind::Ordered;
+    }
+
+    /// Returns whether a session must be opened before the next request. Uncertain requests keep
+    /// theirs, because no other would recognize them.
+    fn must_open(&self) -> bool {
+        self.next.is_none() || self.kind != self.wanted_kind && self.uncertain == 0
+    }
+
     /// Returns the positions that the next attempt may cover. An attempt takes a prefix of this
     /// range.
     pub(crate) fn room(&self) -> Range<usize> {
-        let is_opening = self.next.is_none() && !self.attempts.is_empty();
-        if is_opening || self.setback.is_some() {
+        if self.setback.is_some() || self.must_open() && !self.attempts.is_empty() {
             return 0..0;
         }
 
         // While uncertain requests are retried, no new ones are sent. If the retry is given up, the
-        // new ones are then known to have had no effect. Otherwise the limit is the number of
-        // requests for which the replicas cache replies.
-        self.sent..if self.uncertain > 0 { self.uncertain } else { SESSION_WINDOW as usize }
+        // new ones are then known to have had no effect.
+        let end = match self.kind {
+            _ if self.uncertain > 0 => self.uncertain,
+            SessionKind::Bitmap => SESSION_WINDOW as usize,
+            SessionKind::Ordered => usize::MAX,
+        };
+        self.sent..end.min(self.limit)
     }
 
-    /// Returns whether an attempt with `count` requests should start now, or wait for more.
-    ///
-    /// Requests that share an attempt take less processor time. But with only one attempt in
-    /// flight, the leader, the network and the followers take turns, and most requests wait for two
-    /// round trips. So an attempt also starts once it has as many requests as are in flight. With
-    /// 32 writers, two attempts of 16 then overlap, and neither is smaller than it would have been.
-    pub(crate) fn is_worth_attempt(&self, count: usize) -> bool {
-        self.sent < OVERLAP_MAX || count >= self.sent
+    /// Returns how many requests have been sent since the last setback, and have not finished.
+    pub(crate) fn sent(&self) -> usize {
+        self.sent
     }
 
-    /// Starts an attempt with the entry that opens the session, unless that is open. `token` must be
+    pub(crate) fn attempts_in_flight(&self) -> usize {
+        self.attempts.len()
+    }
+
+    /// Starts an attempt with the entry that opens the session, if that is needed. `token` must be
     /// new, and is the sequence number in the tag of the proposal.
     pub(crate) fn begin_opening(&mut self, token: u64) -> Option<Vec<u8>> {
-        if self.next.is_some() {
+        if !self.must_open() {
             return None;
         }
-        assert!(self.attempts.is_empty(), "one session is opened at a time");
+        assert!(self.is_idle(), "no request still needs the previous session");
+
+        self.leave();
+        self.kind = self.wanted_kind;
         self.attempts.push_back(Attempt { token, count: 0, done: None });
-        Some(opening_entry(self.node, self.owner))
+        Some(match self.kind {
+            SessionKind::Bitmap => opening_entry(self.node, self.owner),
+            SessionKind::Ordered => ordered_opening_entry(self.node, self.owner, self.replaced),
+        })
     }
 
-    /// Starts an attempt with the first `count` requests of the [room](Self::room). Returns the start
-    /// of each entry, to which the caller appends the request's body.
-    pub(crate) fn begin_attempt(&mut self, token: u64, count: usize) -> Vec<Vec<u8>> {
+    /// Starts an attempt with the first `count` requests of the [room](Self::room), and returns
+    /// their labels.
+    pub(crate) fn begin_attempt(
+        &mut self,
+        token: u64,
+        count: usize,
+    ) -> impl Iterator<Item = Label> + use<> {
         assert!((1..=self.room().len()).contains(&count), "the attempt has room");
         assert!(
             self.attempts.back().is_none_or(|newest| newest.token < token),
@@ -137,18 +182,20 @@ impl Session {
 
         let next = self.next.expect("the session is open");
         let positions = self.sent..self.sent + count;
-        assert!(positions.end as u64 <= SESSION_WINDOW, "the replicas can cache every reply");
+        assert!(
+            self.kind == SessionKind::Ordered || positions.end as u64 <= SESSION_WINDOW,
+            "the replicas can cache every reply"
+        );
         self.sent = positions.end;
         self.attempts.push_back(Attempt { token, count, done: None });
 
-        let prefix = |position: usize| {
-            // The oldest request waits for no predecessor. That has finished, or its number was
-            // skipped and will never arrive.
-            let kind = if position == 0 { REQUEST } else { FOLLOWING_REQUEST };
-            let request = Request { number: next.number + position as u64, ..next };
-            request_prefix(EntryHeader::of_kind(kind), request, self.owner)
-        };
-        positions.map(prefix).collect()
+        let Self { kind, owner, .. } = *self;
+        positions.map(move |position| Label {
+            kind,
+            request: Request { number: next.number + position as u64, ..next },
+            owner,
+            position: u32::try_from(position).expect("the window is bounded"),
+        })
     }
 
     /// Takes the outcome of an attempt, unless that has ended before. Returns the final replies to
@@ -194,14 +241,18 @@ impl Session {
                 Outcome::NoMachine => _ = self.setback.get_or_insert(Setback::NoMachine),
                 // This request was executed, but an earlier one has no outcome yet. Outcomes are
                 // reported in order, so it is retried too, and gets its cached reply then. The
-                // earlier one may also have expired: after a forced recovery, another session can
-                // have the same id. If that session has used only number 1, our request 1 collides
+                // earlier one may also have expired: after a forced recovery, another bitmap session
+                // can have the same id. If that session has used only number 1, our request 1 collides
                 // with it and gets `Expired`, while our request 2 is executed.
                 _ if self.setback.is_some() => is_uncertain = true,
                 _ => {
                     finished.push(reply);
                     self.skip(1);
                     self.sent -= 1;
+                    match &mut self.backlog_replies {
+                        Some(left) => *left = left.saturating_sub(1),
+                        None => self.limit = self.limit.saturating_add(1),
+                    }
                     self.uncertain = self.uncertain.saturating_sub(1);
                 }
             }
@@ -250,14 +301,46 @@ impl Session {
                 self.uncertain, 0,
                 "a new session repeats nothing that may have taken effect"
             );
-            self.next = None;
+            self.leave();
         }
 
         self.sent = 0;
         self.lost = 0;
+        self.limit = SLOW_START_LEN;
+        self.backlog_replies = None;
         if self.uncertain > 0 && canary!("library/retry-gets-new-number") {
             self.skip(SESSION_WINDOW);
         }
+    }
+
+    /// Makes the slow start after a setback begin with a single request.
+    pub(crate) fn start_alone(&mut self) {
+        self.limit = 1;
+    }
+
+    /// Takes the number of committed entries that this node's replica has yet to apply.
+    ///
+    /// Many requests in flight are of use only on a long or slow path to the majority. If the
+    /// replicas commit faster than they apply, the requests just queue there, and every read waits
+    /// behind them. The limit therefore stops growing during a backlog. If that outlasts all
+    /// requests in flight, and so is no mere burst, the limit is lowered by its excess.
+    pub(crate) fn note_backlog(&mut self, entries: usize) {
+        let excess = entries.saturating_sub(BACKLOG_LEN_MAX);
+        self.backlog_replies = match self.backlog_replies {
+            _ if excess == 0 => None,
+            None => Some(self.sent),
+            Some(0) => {
+                self.limit = self.limit.min(self.sent.saturating_sub(excess).max(BACKLOG_LEN_MAX));
+                Some(self.sent)
+            }
+            left => left,
+        };
+    }
+
+    /// Ends a slow start, because no request is waiting.
+    pub(crate) fn end_slow_start(&mut self) {
+        self.limit = usize::MAX;
+        self.backlog_replies = None;
     }
 
     /// Abandons all attempts. Returns the number of requests at the front that may have taken
@@ -268,13 +351,27 @@ impl Session {
         let unknown = std::mem::take(&mut self.uncertain).max(in_flight);
         if unknown > 0 {
             // An abandoned proposal may still arrive, and must not take effect after a later write.
-            let is_faulty = canary!("library/abandoned-request-stays-valid");
-            self.skip(if is_faulty { SESSION_WINDOW / 8 } else { 2 * SESSION_WINDOW });
+            // A bitmap session refuses only the numbers that are far below its highest one.
+            self.skip(match self.kind {
+                SessionKind::Ordered if canary!("library/abandoned-number-reused") => 0,
+                SessionKind::Ordered => unknown as u64,
+                SessionKind::Bitmap if canary!("library/abandoned-request-stays-valid") => {
+                    SESSION_WINDOW / 8
+                }
+                SessionKind::Bitmap => 2 * SESSION_WINDOW,
+            });
         }
 
         self.attempts.clear();
         self.resume();
         unknown
+    }
+
+    /// Makes the next attempt open a new session.
+    fn leave(&mut self) {
+        if let Some(last) = self.next.take() {
+            self.replaced = last.session;
+        }
     }
 
     fn skip(&mut self, count: u64) {
@@ -309,8 +406,8 @@ mod tests {
         let mut session = Session::new(NodeId(1), 7);
         session.begin_opening(1).unwrap();
         session.finish_attempt(completion(1, &Ok(Outcome::Done)));
-        session.begin_attempt(2, 1);
-        session.begin_attempt(3, 1);
+        drop(session.begin_attempt(2, 1));
+        drop(session.begin_attempt(3, 1));
 
         let mut garbled = completion(2, &Ok(Outcome::Done));
         garbled.replies = garbled.replies.repeat(2);
@@ -319,16 +416,49 @@ mod tests {
     }
 
     #[test]
-    fn under_load_an_attempt_starts_once_it_is_as_large_as_those_in_flight() {
+    fn a_bitmap_session_is_replaced_only_when_none_of_its_requests_is_in_doubt() {
         let mut session = Session::new(NodeId(1), 7);
         session.begin_opening(1).unwrap();
         session.finish_attempt(completion(1, &Ok(Outcome::Done)));
-        assert!(session.is_worth_attempt(1));
+        drop(session.begin_attempt(2, 1));
+        assert_eq!(session.room(), 1..SESSION_WINDOW as usize);
 
-        session.begin_attempt(2, 16);
-        assert!(!session.is_worth_attempt(15));
-        assert!(session.is_worth_attempt(16));
-        assert_eq!(session.room(), 16..SESSION_WINDOW as usize);
+        session.allow_ordered();
+        assert!(session.room().is_empty());
+        session.finish_attempt(completion(2, &Err(Failure::Unknown)));
+        session.resume();
+        assert!(session.begin_opening(3).is_none());
+        assert_eq!(session.begin_attempt(3, 1).next().unwrap().kind, SessionKind::Bitmap);
+
+        session.finish_attempt(completion(3, &Ok(Outcome::Done)));
+        session.begin_opening(4).unwrap();
+        session.finish_attempt(completion(4, &Ok(Outcome::Done)));
+        assert_eq!(session.room(), 0..SLOW_START_LEN + 1);
+        session.end_slow_start();
+        assert_eq!(session.room(), 0..usize::MAX);
+    }
+
+    #[test]
+    fn a_lasting_backlog_lowers_the_limit_by_its_excess_but_a_burst_does_not() {
+        for (is_lasting, expected) in [(false, usize::MAX), (true, 4000 + BACKLOG_LEN_MAX)] {
+            let mut session = Session::new(NodeId(1), 7);
+            session.allow_ordered();
+            session.begin_opening(1).unwrap();
+            session.finish_attempt(completion(1, &Ok(Outcome::Done)));
+
+            drop(session.begin_attempt(2, 10_000));
+            session.note_backlog(6000);
+            let mut done = completion(2, &Ok(Outcome::Done));
+            done.replies = done.replies.repeat(10_000);
+            assert_eq!(session.finish_attempt(done).len(), 10_000);
+            if !is_lasting {
+                session.note_backlog(0);
+            }
+
+            drop(session.begin_attempt(3, 10_000));
+            session.note_backlog(6000);
+            assert_eq!(session.room().end, expected);
+        }
     }
 
     #[test]
@@ -349,7 +479,7 @@ mod tests {
             session.begin_opening(9).unwrap();
             session.finish_attempt(completion(9, &Ok(Done)));
             for token in 0..3 {
-                session.begin_attempt(token, 1);
+                drop(session.begin_attempt(token, 1));
             }
 
             let mut finish = |at: usize| session.finish_attempt(completion(at as u64, &ends[at]));
