@@ -66,7 +66,11 @@ impl Running {
 
     /// Starts a run, and waits until its witness knows of writes.
     fn witnessed(address: &str, dir: &Path) -> Running {
-        let mut run = Running::start(&format!("disk --mib 16 --witness {address}"), Some(dir));
+        Running::witnessed_with("--mib 16", address, dir)
+    }
+
+    fn witnessed_with(flags: &str, address: &str, dir: &Path) -> Running {
+        let mut run = Running::start(&format!("disk {flags} --witness {address}"), Some(dir));
         let line = first_line(&mut run.0.stderr);
         assert!(line.contains("cut the power"), "{line}");
         run
@@ -78,6 +82,11 @@ impl Running {
         let output = std::io::read_to_string(self.0.stdout.take().unwrap()).unwrap();
         let errors = std::io::read_to_string(self.0.stderr.take().unwrap()).unwrap();
         (self.0.wait().unwrap().code(), serde_json::from_str(&output).unwrap_or_default(), errors)
+    }
+
+    fn kill(mut self) {
+        self.0.kill().unwrap();
+        self.end();
     }
 
     #[track_caller]
@@ -94,6 +103,9 @@ impl Running {
         assert!(result.is_null(), "an error has no verdict: {result}");
     }
 }
+
+/// The error of a verification that finds an intact store, but no sign of a power cut under load.
+const INTACT: &str = "no verdict: the store has all";
 
 fn first_line(pipe: &mut Option<impl Read>) -> String {
     let mut line = String::new();
@@ -128,20 +140,13 @@ fn a_verification_gives_a_true_verdict_or_an_error() {
         Running::start(&format!("disk --verify --witness {address}"), Some(dir))
     };
 
-    let mut run = Running::witnessed(&address, dir);
-    run.0.kill().unwrap();
-    run.end();
-
+    Running::witnessed(&address, dir).kill();
     Running::start("disk", Some(dir)).cannot_run("add --verify");
     verify(&address, temp.path()).cannot_run("check --dir");
     let (_restarted, other_address) = Running::witness();
     verify(&other_address, dir).cannot_run("does not know this run");
 
-    let passed = verify(&address, dir).has_result(0);
-    assert!(passed["acknowledged"].as_u64() > Some(0) && passed["lost"] == 0, "{passed}");
-    if cfg!(target_os = "linux") {
-        assert!(passed["warnings"].to_string().contains("has not restarted"), "{passed}");
-    }
+    verify(&address, dir).cannot_run(INTACT);
 
     // A new run must refuse before it removes the store, and nothing may write through a link.
     let mine = dir.join("strandline-fuzz-disk/mine");
@@ -157,7 +162,7 @@ fn a_verification_gives_a_true_verdict_or_an_error() {
     std::fs::hard_link(&mine, &mark).unwrap();
     std::fs::hard_link(&mine, dir.join("strandline-fuzz-disk/probe")).unwrap();
     std::fs::hard_link(&mine, temp.path().join("mine")).unwrap();
-    verify(&address, dir).has_result(0);
+    verify(&address, dir).cannot_run(INTACT);
 
     // The store first loses its files, and then the whole directory vanishes.
     let store = dir.join("strandline-fuzz-disk/store");
@@ -166,12 +171,69 @@ fn a_verification_gives_a_true_verdict_or_an_error() {
     for message in ["does not open", "has vanished"] {
         let failed = verify(&address, dir).has_result(1);
         assert!(failed["failure"]["message"].as_str().unwrap().contains(message), "{failed}");
-        assert!(failed["lost"] == passed["acknowledged"] && failed["oldest_lost_ms"].is_u64());
+        assert!(failed["lost"] == failed["acknowledged"] && failed["oldest_lost_ms"].is_u64());
         let blames_user = failed["warnings"].to_string().contains("if you have removed");
         assert_eq!(blames_user, message == "has vanished", "{failed}");
         let _ = std::fs::remove_dir_all(dir);
     }
     assert_eq!(std::fs::read_to_string(temp.path().join("mine")).unwrap(), "the user's");
+}
+
+#[test]
+fn a_run_that_has_ended_before_the_power_cut_gets_no_verdict() {
+    let temp = tempfile::tempdir().unwrap();
+    let (_witness, address) = Running::witness();
+    let start = |flags: &str| {
+        Running::start(&format!("disk --witness {address} {flags}"), Some(temp.path()))
+    };
+
+    start("--seconds 1").has_result(0);
+    start("--verify").cannot_run("the run had ended by itself");
+
+    Running::witnessed(&address, temp.path()).kill();
+    start("--verify").cannot_run(INTACT);
+}
+
+#[test]
+fn a_record_that_was_never_verified_is_replaced_only_on_request() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = &temp.path().join("data");
+    let (_witness, address) = Running::witness();
+    let start =
+        |flags: &str| Running::start(&format!("disk --witness {address} {flags}"), Some(dir));
+
+    // The disk loses the whole directory, and the user forgets `--verify`.
+    Running::witnessed(&address, dir).kill();
+    std::fs::remove_dir_all(dir).unwrap();
+    start("--mib 16").cannot_run("never verified");
+    assert!(start("--verify").has_result(1)["lost"].as_u64() > Some(0));
+
+    Running::witnessed(&address, dir).kill();
+    Running::witnessed_with("--mib 16 --replace", &address, dir).kill();
+    start("--verify").cannot_run(INTACT);
+}
+
+/// A sync of a large write acknowledges nothing for a long time, in which a small volatile cache
+/// empties. `power_cut.py --cache-cuts` measures how often the load catches such a cache.
+#[test]
+fn nearly_all_writes_that_a_witness_hears_of_are_small() {
+    const BULK_WRITERS: usize = 8;
+    let temp = tempfile::tempdir().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let flags = format!("disk --mib 16 --seed 1 --witness {}", listener.local_addr().unwrap());
+    let run = Running::start(&flags, Some(temp.path()));
+    let (stream, _) = listener.accept().unwrap();
+
+    let mut reports = BufReader::new(&stream).lines().map(|line| {
+        (&stream).write_all(b"\"Recorded\"\n").unwrap();
+        let request: Value = serde_json::from_str(&line.unwrap()).unwrap();
+        let counts = request["Synced"]["counts"].as_array().cloned().unwrap_or_default();
+        counts.iter().map(|count| count.as_u64().unwrap()).collect::<Vec<_>>()
+    });
+    let counts = reports.find(|counts| counts.iter().sum::<u64>() >= 1000).unwrap();
+
+    assert!(counts[..BULK_WRITERS].iter().sum::<u64>() <= 20, "{counts:?}");
+    run.kill();
 }
 
 #[test]
@@ -188,11 +250,7 @@ fn a_run_from_another_address_does_not_replace_a_record() {
     let [dir, aside] = ["data", "aside"].map(|name| temp.path().join(name));
     let verify =
         |address: &str| Running::start(&format!("disk --verify --witness {address}"), Some(&dir));
-    let crash = |address: &str| {
-        let mut run = Running::witnessed(address, &dir);
-        run.0.kill().unwrap();
-        run.end();
-    };
+    let crash = |address: &str| Running::witnessed(address, &dir).kill();
     let bring_back = || {
         std::fs::remove_dir_all(&dir).unwrap();
         std::fs::rename(&aside, &dir).unwrap();
@@ -203,11 +261,11 @@ fn a_run_from_another_address_does_not_replace_a_record() {
     verify(&theirs).cannot_run("only from the address");
     crash(&theirs);
     bring_back();
-    verify(&ours).has_result(0);
+    verify(&ours).cannot_run(INTACT);
 
     // The machine gets a new address, and its disk then goes back to the verified run.
     std::fs::rename(&dir, &aside).unwrap();
-    crash(&theirs);
+    Running::witnessed_with("--mib 16 --replace", &theirs, &dir).kill();
     bring_back();
     verify(&theirs).cannot_run("knows another run");
 }
@@ -240,6 +298,7 @@ fn a_run_cleans_up_after_a_signal_and_stops_without_its_witness() {
     drop(witness);
     abandoned.cannot_run("does not answer");
     assert_eq!(names_in(temp.path()), ["second"]);
+    assert!(second.join("strandline-fuzz-disk/unwitnessed").exists());
 }
 
 #[test]

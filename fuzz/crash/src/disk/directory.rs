@@ -6,6 +6,7 @@
 //! | `store` | the store |
 //! | `copy`, `backup` | a checkpoint or a restored backup, and a backup, while they are checked |
 //! | `passed` | exists if the store has passed its last check, so that a new run may replace it |
+//! | `unwitnessed` | exists while the witness does not answer, so that a power cut proves nothing |
 //! | `probe` | a test of whether the disk still works |
 
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -13,24 +14,63 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
+use serde::{Deserialize, Serialize};
 use strandline_cli_common::error::{Error, Result};
-use strandline_cli_common::quoted;
 
 use super::life::{BACKUP, COPY, STORE};
 
 const NAME: &str = "strandline-fuzz-disk";
 const RUN: &str = "run";
-const PASSED: &str = "passed";
+pub(super) const PASSED: &str = "passed";
+pub(super) const UNWITNESSED: &str = "unwitnessed";
 const PROBE: &str = "probe";
 /// The entries other than `run`.
-const ENTRIES: [&str; 5] = [STORE, COPY, BACKUP, PROBE, PASSED];
+const ENTRIES: [&str; 6] = [STORE, COPY, BACKUP, PROBE, UNWITNESSED, PASSED];
 
 /// How long a process that has just been killed may still hold the lock.
 const LOCK_WAIT: Duration = Duration::from_secs(1);
 const CLOSE_WAIT: Duration = Duration::from_secs(10);
 const PROBE_WAIT: Duration = Duration::from_secs(60);
+
+/// Identifies a file system across restarts of its machine.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct FileSystem {
+    pub mount_point: PathBuf,
+    pub id: FileSystemId,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum FileSystemId {
+    /// The `f_fsid` of `statvfs`, which ext4 and btrfs derive from their UUID.
+    Number(u64),
+    /// When the root directory was created.
+    Created(SystemTime),
+    Unknown,
+}
+
+impl FileSystem {
+    /// Returns the file system that holds `path`, or would hold it.
+    pub(super) fn of(path: &Path) -> FileSystem {
+        let mut existing = path.ancestors().filter_map(|dir| Some((dir, dir.metadata().ok()?)));
+        let Some(nearest) = existing.next() else {
+            return FileSystem { mount_point: PathBuf::new(), id: FileSystemId::Unknown };
+        };
+        let device = nearest.1.dev();
+        let outermost = existing.take_while(|(_, found)| found.dev() == device).last();
+        let (mount_point, root) = outermost.unwrap_or(nearest);
+
+        // FUSE and NFS report 0. XFS reports its device number, which a restart can change.
+        let number = rustix::fs::statvfs(mount_point).map_or(0, |found| found.f_fsid);
+        let id = if number != 0 && number != device {
+            FileSystemId::Number(number)
+        } else {
+            root.created().map_or(FileSystemId::Unknown, FileSystemId::Created)
+        };
+        FileSystem { mount_point: mount_point.into(), id }
+    }
+}
 
 pub(super) struct Directory {
     path: PathBuf,
@@ -42,8 +82,9 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// Creates the directory durably in `parent`, or in a new temporary directory.
-    pub(super) fn create(parent: Option<&Path>) -> Result<Directory> {
+    /// Creates the directory durably in `parent`, or in a new temporary directory. Unless it
+    /// `replaces` it, an earlier run that has not passed makes this fail.
+    pub(super) fn create(parent: Option<&Path>, replaces: bool) -> Result<Directory> {
         let is_temporary = parent.is_none();
         let parent = match parent {
             Some(parent) => parent.to_owned(),
@@ -52,7 +93,7 @@ impl Directory {
         let earlier = Directory::find(&parent)?;
         let path = earlier.path.clone();
         if path.symlink_metadata().is_ok() {
-            earlier.replace()?;
+            earlier.replace(replaces)?;
         }
 
         let missing = path.ancestors().skip(1).take_while(|dir| !dir.exists()).count();
@@ -89,7 +130,7 @@ impl Directory {
     }
 
     /// Removes an earlier run, unless it may still be needed.
-    fn replace(self) -> Result<()> {
+    fn replace(self, is_asked: bool) -> Result<()> {
         let entries = fs::read_dir(&self.path).map_err(Error::path("read", &self.path))?;
         let mut names = entries.flatten().map(|entry| entry.file_name());
         if let Some(name) = names.find(|name| name != RUN && ENTRIES.iter().all(|own| name != own))
@@ -97,14 +138,13 @@ impl Directory {
             return Err(foreign(&self.path.join(name)));
         }
 
-        if self.id.is_some() && self.path.join(PASSED).exists() {
+        if is_asked || self.id.is_some() && self.has_mark(PASSED) {
             return self.remove();
         }
         let reason = format!(
-            "{} exists already; after a power cut, add --verify to check it; otherwise remove it \
-             with `rm -r {}`, or choose another directory",
-            self.path.display(),
-            quoted(&self.path)
+            "{} exists already; after a power cut, add --verify to check it; otherwise add \
+             --replace to remove it, or choose another directory",
+            self.path.display()
         );
         Err(Error::Refused { reason })
     }
@@ -157,15 +197,6 @@ impl Directory {
         self.id
     }
 
-    /// Returns where the file system is mounted that holds the directory, or would hold it.
-    pub(super) fn mount_point(&self) -> PathBuf {
-        let mut existing =
-            self.path.ancestors().filter_map(|dir| Some((dir, dir.metadata().ok()?.dev())));
-        let Some((nearest, device)) = existing.next() else { return PathBuf::new() };
-        let outermost = existing.take_while(|(_, other)| *other == device).last();
-        outermost.map_or(nearest, |(dir, _)| dir).to_owned()
-    }
-
     /// Returns the size of the store's files.
     pub(super) fn store_bytes(&self) -> u64 {
         size_of_tree(&self.path.join(STORE))
@@ -184,14 +215,19 @@ impl Directory {
         }
     }
 
-    pub(super) fn set_passed(&self, has_passed: bool) -> Result<()> {
-        let path = self.path.join(PASSED);
-        self.remove_entry(PASSED)?;
-        if has_passed {
+    pub(super) fn has_mark(&self, name: &str) -> bool {
+        self.path.join(name).exists()
+    }
+
+    /// Creates or removes the empty file [`PASSED`] or [`UNWITNESSED`].
+    pub(super) fn set_mark(&self, name: &str, is_set: bool) -> Result<()> {
+        let path = self.path.join(name);
+        self.remove_entry(name)?;
+        if is_set {
             File::create_new(&path).map_err(Error::path("create", &path))?;
         }
 
-        // The power may be cut again before the next run begins.
+        // The power may be cut at any time.
         let synced = File::open(&self.path).and_then(|dir| dir.sync_all());
         synced.map_err(Error::path("sync", &self.path))
     }

@@ -20,6 +20,7 @@ mod supervisor;
 pub(crate) mod witness;
 mod workload;
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
@@ -29,12 +30,12 @@ use clap::Args;
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::{free_space, quoted, require_free_space};
 
-use self::directory::Directory;
+use self::directory::{Directory, FileSystem, PASSED, UNWITNESSED};
 use self::life::{Plan, STORE};
 use self::process::Ledger;
 use self::report::{Finding, Report};
 use self::supervisor::Supervisor;
-use self::witness::{Client, Place, Record, Reporter, Run};
+use self::witness::{Client, End, Evidence, Place, Record, Reporter, Run, boot_id};
 use self::workload::{Counts, Workload};
 use crate::FailureKind;
 
@@ -49,9 +50,6 @@ const MIB_PER_SECOND: u64 = 8;
 /// can each take twice the size of the data. The rest is for their WALs and reserves.
 const SPACE_FACTOR: u64 = 6;
 const SPACE_EXTRA_MIB: u64 = 384;
-
-/// A longer time between the last synced write and the power cut gets a warning.
-const IDLE_MS_MAX: u64 = 200;
 
 /// The flags of `fuzz disk`.
 #[derive(Debug, Args)]
@@ -76,6 +74,10 @@ pub struct DiskArgs {
     /// After a power cut, compare the store with what the witness was told.
     #[arg(long, requires = "witness", conflicts_with_all = ["seconds", "mib", "seed"])]
     verify: bool,
+    /// Replace an earlier run in the directory, and its record at the witness, even if it has
+    /// failed or was never verified.
+    #[arg(long, requires = "dir", conflicts_with = "verify")]
+    replace: bool,
     /// Switch on the deliberate bug with this name in the store.
     #[cfg(any(feature = "canary", debug_assertions))]
     #[arg(long, value_name = "NAME")]
@@ -121,7 +123,7 @@ pub(crate) fn run(args: &DiskArgs, command: &str, child: &dyn Fn() -> Command) -
 }
 
 fn crash(args: &DiskArgs, command: &str, child: &dyn Fn() -> Command) -> Result<Report> {
-    let directory = Directory::create(args.dir.as_deref())?;
+    let directory = Directory::create(args.dir.as_deref(), args.replace)?;
     let ledger = Arc::default();
     let (mib, plan, reporter) = match prepare(args, &directory, &ledger) {
         Ok(prepared) => prepared,
@@ -146,9 +148,9 @@ fn crash(args: &DiskArgs, command: &str, child: &dyn Fn() -> Command) -> Result<
 
     // The witness knows the run, so the store must stay for `--verify`.
     if let Some(reporter) = reporter {
-        report.warnings.extend(reporter.finish().err().map(|error| error.to_string()));
+        report.warnings.extend(reporter.end(End::Finished).err().map(|error| error.to_string()));
         report.warnings.push("the run has ended before the power was cut".into());
-        directory.set_passed(report.finding.is_none())?;
+        directory.set_mark(PASSED, report.finding.is_none())?;
     }
     Ok(Report { kept_dir: Some(directory.path().into()), ..report })
 }
@@ -172,13 +174,10 @@ fn prepare(
     let Some(address) = &args.witness else { return Ok((mib, plan, None)) };
 
     let id = directory.id().expect("a new directory has an id");
-    let mount_point = directory.mount_point();
-    let run = Run { id, place: Place::here(dir), mount_point, boot_id: boot_id(), workload };
-    Ok((mib, plan, Some(Client::connect(address)?.begin(run, Arc::clone(ledger))?)))
-}
-
-fn boot_id() -> Option<String> {
-    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
+    let file_system = FileSystem::of(dir);
+    let run = Run { id, place: Place::here(dir), file_system, boot_id: boot_id(), workload };
+    let reporter = Client::connect(address)?.begin(run, args.replace, Arc::clone(ledger))?;
+    Ok((mib, plan, Some(reporter)))
 }
 
 /// Ends a run that has no verdict, and returns its error.
@@ -188,8 +187,11 @@ fn give_up(error: Error, directory: Directory, reporter: Option<Reporter>) -> Er
     let is_known = match reporter {
         Some(reporter) if is_interrupted => reporter.discard().is_err(),
         Some(reporter) => {
-            // If the disk has lost its power, the last writes matter most.
-            let _ = reporter.stop();
+            let end = if has_failed(&directory) { End::DiskFailed } else { End::Stopped };
+            if reporter.end(end).is_err() {
+                // To the witness, this looks like a power cut. Only the disk can say otherwise.
+                let _ = directory.set_mark(UNWITNESSED, true);
+            }
             true
         }
         None => false,
@@ -198,13 +200,20 @@ fn give_up(error: Error, directory: Directory, reporter: Option<Reporter>) -> Er
     let dir = quoted(directory.path());
     let cause = if is_interrupted { "interrupted".into() } else { error.to_string() };
     let reason = if is_known {
-        format!("{cause}; the store is kept: add --verify to check it, or run `rm -r {dir}`")
+        format!("{cause}; the store is kept: add --verify to check it, or --replace to start again")
     } else if directory.remove().is_err() {
         format!("{cause}; remove the run's directory with `rm -r {dir}`")
     } else {
         return error;
     };
     Error::Refused { reason }
+}
+
+/// Returns whether the disk behaves like one that has lost its power.
+fn has_failed(directory: &Directory) -> bool {
+    use ErrorKind::{FileTooLarge, NotFound, PermissionDenied, QuotaExceeded, StorageFull};
+    let other_causes = [StorageFull, QuotaExceeded, FileTooLarge, NotFound, PermissionDenied];
+    directory.probe().is_err_and(|error| !other_causes.contains(&error.kind()))
 }
 
 fn verify(
@@ -214,79 +223,110 @@ fn verify(
     child: &dyn Fn() -> Command,
 ) -> Result<Report> {
     let directory = Directory::find(dir)?;
-    let path = directory.path();
-    let record = Client::connect(witness)?.fetch(directory.id(), Place::here(path))?;
+    let record = Client::connect(witness)?.fetch(directory.id(), Place::here(directory.path()))?;
     check_verifiable(&directory, &record)?;
+    let mut report = compare(args, &directory, &record, child)?;
 
-    let synced = record.synced();
-    let store = path.join(STORE);
-    let mut report = if store.try_exists().map_err(Error::path("find", &store))? {
-        let ledger = Arc::new(Mutex::new(Ledger { acknowledged: synced, ..Ledger::default() }));
-        let plan = Plan { has_witness: true, ..Plan::first(record.run.workload, path) };
-        let report = Supervisor::new(child, &directory, plan, ledger, None, args.json).verify();
-        let report = report.map_err(|error| match error {
-            Error::Interrupted => Error::Refused { reason: "interrupted; verify again".into() },
-            error => error,
-        })?;
-
-        // The verdict matters more than the mark, which a damaged file system may refuse.
-        let _ = directory.set_passed(report.finding.is_none());
-        Report { kept_dir: Some(path.into()), ..report }
-    } else {
-        let message = format!("the store {} has vanished", store.display());
-        let finding =
-            Finding::new(FailureKind::LostWrite, message, &synced, Some(Counts::default()));
-        let seed = record.run.workload.seed();
-        let warnings = vec!["if you have removed the store, its disk is not to blame".into()];
-        Report { seed, finding: Some(finding), warnings, ..Report::default() }
-    };
+    // The verdict matters more than the marks, which a damaged file system or a lost witness may
+    // refuse. Without them, the next run only asks for `--replace`.
+    let _ = directory.set_mark(PASSED, report.finding.is_none());
+    let _ = Client::connect(witness).and_then(|client| client.set_verified(record.run.id));
 
     report.is_verification = true;
     report.acknowledged = record.acknowledged();
     report.ages = report.finding.as_ref().and_then(|finding| record.ages(&finding.kept?));
     report.warnings.extend(strandline_disk::durability_warning(dir));
-    if report.finding.is_none() {
-        report.warnings.extend(doubts(&record));
+    if report.finding.is_some() {
+        return Ok(report);
+    }
+
+    match Evidence::of(&record, directory.has_mark(UNWITNESSED)) {
+        Evidence::Sufficient(warnings) => report.warnings.extend(warnings),
+        Evidence::Missing(cause) => {
+            let reason = format!(
+                "no verdict: the store has all {} writes, but nothing shows that the power failed \
+                 under load: {cause}; repeat the test, and cut the power while it runs",
+                report.acknowledged
+            );
+            return Err(Error::Refused { reason });
+        }
     }
     Ok(report)
 }
 
 /// Fails if a comparison of the directory with the record would give a false verdict.
 fn check_verifiable(directory: &Directory, record: &Record) -> Result<()> {
-    let mount_point = &record.run.mount_point;
+    let expected = &record.run.file_system;
+    let found = FileSystem::of(directory.path());
+
+    // Not every file system has an id, so a missing run must also be missing from the right mount.
+    let is_misplaced = directory.id().is_none() && found.mount_point != expected.mount_point;
     let reason = if record.acknowledged() == 0 {
         "the witness has heard of no acknowledged write, so there is nothing to verify; repeat the \
          test, and cut the power later"
             .into()
-    } else if directory.id().is_none() && directory.mount_point() != *mount_point {
-        format!("the store was on a file system at {}; mount it there again", mount_point.display())
+    } else if found.id != expected.id || is_misplaced {
+        format!(
+            "the store was on another file system, which was mounted at {}; mount that one there \
+             again",
+            expected.mount_point.display()
+        )
     } else {
         return Ok(());
     };
     Err(Error::Refused { reason })
 }
 
-/// Returns the reasons why a store that has passed says little about its disk.
-fn doubts(record: &Record) -> Vec<String> {
-    if record.is_finished {
-        return vec!["the run had ended by itself, so this says nothing about power cuts".into()];
+/// Checks that the store has the writes in the record, and that every key is right.
+fn compare(
+    args: &DiskArgs,
+    directory: &Directory,
+    record: &Record,
+    child: &dyn Fn() -> Command,
+) -> Result<Report> {
+    let path = directory.path();
+    let synced = record.synced();
+    let store = path.join(STORE);
+    if !store.try_exists().map_err(Error::path("find", &store))? {
+        let message = format!("the store {} has vanished", store.display());
+        let finding =
+            Finding::new(FailureKind::LostWrite, message, &synced, Some(Counts::default()));
+        let seed = record.run.workload.seed();
+        let warnings = vec!["if you have removed the store, its disk is not to blame".into()];
+        return Ok(Report { seed, finding: Some(finding), warnings, ..Report::default() });
     }
 
-    let mut doubts = Vec::new();
-    if record.run.boot_id.is_some() && record.run.boot_id == boot_id() {
-        doubts.push(
-            "this machine has not restarted since the run, so this says nothing about power cuts, \
-             unless you have cut off only the disk or its file system"
-                .into(),
-        );
+    let ledger = Arc::new(Mutex::new(Ledger::with(synced)));
+    let plan = Plan { has_witness: true, ..Plan::first(record.run.workload, path) };
+    match Supervisor::new(child, directory, plan, ledger, None, args.json).verify() {
+        Ok(report) => Ok(Report { kept_dir: Some(path.into()), ..report }),
+        Err(Error::Interrupted) => {
+            Err(Error::Refused { reason: "interrupted; verify again".into() })
+        }
+        Err(error) => Err(error),
     }
+}
 
-    let idle_ms = record.idle_ms();
-    if idle_ms > IDLE_MS_MAX {
-        doubts.push(format!(
-            "no write was synced in the last {idle_ms} ms of the run, so the disk had time to \
-             empty its cache; repeat the test"
-        ));
+#[cfg(test)]
+mod tests {
+    use super::directory::FileSystemId;
+    use super::*;
+
+    #[test]
+    fn another_file_system_at_the_same_mount_point_gets_no_verdict() {
+        let with_run = Directory::create(None, false).unwrap();
+        let without_run = Directory::find(with_run.path()).unwrap();
+        let mut record = Record::for_test();
+        record.add(0, &[1; workload::WRITERS]);
+
+        for directory in [&with_run, &without_run] {
+            record.run.file_system = FileSystem::of(directory.path());
+            check_verifiable(directory, &record).unwrap();
+
+            record.run.file_system.id = FileSystemId::Created(SystemTime::now());
+            let error = check_verifiable(directory, &record).unwrap_err();
+            assert!(error.to_string().contains("another file system"), "{error}");
+        }
+        with_run.remove().unwrap();
     }
-    doubts
 }

@@ -17,6 +17,9 @@ use crate::FailureKind;
 
 /// The interval at which the parent looks at a child.
 pub(super) const TICK: Duration = Duration::from_millis(1);
+/// How long acknowledgements collect before they are read, and again before they are reported. It
+/// saves a wake-up for each write, and must be well below the age of the writes in a small cache.
+pub(super) const BATCH_TIME: Duration = Duration::from_micros(200);
 /// How long a killed process may take to end its last I/O.
 const EXIT_WAIT: Duration = Duration::from_secs(120);
 const SIGKILL: i32 = 9;
@@ -33,6 +36,10 @@ pub(super) struct Ledger {
     pub acknowledgements: u64,
     pub activities: BTreeMap<Activity, u64>,
     pub life: LifeState,
+    /// When the last synced write was acknowledged, unless the load was interrupted after that.
+    last_synced: Option<Instant>,
+    /// When a child first failed. After a power cut of the disk alone, that is the time of the cut.
+    first_failure: Option<Instant>,
 }
 
 /// What the latest child has reported.
@@ -46,6 +53,29 @@ pub(super) struct LifeState {
 }
 
 impl Ledger {
+    /// Returns a ledger for a store that must have these writes.
+    pub(super) fn with(acknowledged: Counts) -> Ledger {
+        Ledger { acknowledged, ..Ledger::default() }
+    }
+
+    /// Returns the time from the last synced write until now, or until the first failure. It is
+    /// `None` while the load is interrupted.
+    pub(super) fn idle_time(&self) -> Option<Duration> {
+        let end = self.first_failure.unwrap_or_else(Instant::now);
+        Some(end.saturating_duration_since(self.last_synced?))
+    }
+
+    /// Notes that the supervisor has interrupted the load, until the next synced write.
+    pub(super) fn interrupt_load(&mut self) {
+        if self.first_failure.is_none() {
+            self.last_synced = None;
+        }
+    }
+
+    pub(super) fn note_failure(&mut self) {
+        self.first_failure.get_or_insert_with(Instant::now);
+    }
+
     fn record(&mut self, line: &str) {
         match Event::decode(line) {
             Some(Event::Opening) => self.life.is_opening = true,
@@ -61,11 +91,15 @@ impl Ledger {
                 self.acknowledged[writer] = count;
                 if is_synced {
                     self.synced[writer] = count;
+                    self.last_synced = Some(Instant::now());
                 }
             }
             Some(Event::Done(activity)) => *self.activities.entry(activity).or_default() += 1,
             Some(Event::Closed) => self.life.is_closed = true,
-            Some(Event::Stopped(stop)) => drop(self.life.stop.get_or_insert(stop)),
+            Some(Event::Stopped(stop)) => {
+                self.note_failure();
+                self.life.stop.get_or_insert(stop);
+            }
             Some(Event::Acknowledged { .. }) | None => {
                 let reason = format!("the child process has printed {line:?}; please report this");
                 self.life.stop.get_or_insert(Stop::Obstacle(reason));
@@ -145,7 +179,7 @@ fn follow(output: ChildStdout, ledger: &Mutex<Ledger>) {
 
         // Let lines collect, instead of being woken for each write.
         if output.buffer().is_empty() {
-            std::thread::sleep(TICK / 2);
+            std::thread::sleep(BATCH_TIME);
         }
     }
 }

@@ -15,7 +15,7 @@ use strandline_cli_common::{interrupt, progress_bar};
 use strandline_disk::random::Random;
 use strandline_disk::sync::lock;
 
-use super::directory::Directory;
+use super::directory::{Directory, UNWITNESSED};
 use super::life::{Job, Plan, Stop, Task};
 use super::process::{self, Ledger, LifeState, Process, TICK};
 use super::report::{Finding, Report};
@@ -47,6 +47,8 @@ pub(super) struct Supervisor<'a> {
     plan: Plan,
     ledger: Arc<Mutex<Ledger>>,
     reporter: Option<&'a Reporter>,
+    /// Whether the directory has the mark [`UNWITNESSED`].
+    is_unwitnessed: bool,
     random: Random,
     patience: Duration,
     /// The length of the run.
@@ -74,6 +76,7 @@ impl<'a> Supervisor<'a> {
             plan,
             ledger,
             reporter,
+            is_unwitnessed: false,
             random: Random::new(seed),
             patience: PATIENCE,
             time: Duration::ZERO,
@@ -96,6 +99,12 @@ impl<'a> Supervisor<'a> {
         // The first life makes sure that even the shortest run has writes and a crash.
         self.live(Task::Write(None), Ending::Kill, end)?;
         while self.report.finding.is_none() && Instant::now() < end {
+            // A power cut proves nothing while the store is recovered, closed or only read.
+            if self.reporter.is_some() {
+                self.live(Task::Write(None), Ending::Kill, end)?;
+                continue;
+            }
+
             let now = Instant::now();
             let bytes = self.directory.store_bytes().max(1) as f64;
             if next_job <= now
@@ -115,7 +124,7 @@ impl<'a> Supervisor<'a> {
                 5..7 => (Task::Write(None), Ending::Close),
                 7..9 => (Task::Write(None), Ending::KillWhileClosing),
                 9 => (Task::Write(Some(Job::Backup)), Ending::Kill),
-                10..16 if is_behind && self.reporter.is_none() => (Task::Fill, Ending::Kill),
+                10..16 if is_behind => (Task::Fill, Ending::Kill),
                 _ => (Task::Write(None), Ending::Kill),
             };
             self.live(task, ending, end)?;
@@ -157,10 +166,12 @@ impl<'a> Supervisor<'a> {
         interrupt::check()?;
         let death = || process::explain(status, was_killed).filter(|_| !life.is_closed);
         if let Some(stop) = life.stop.or(hang).or_else(death) {
+            lock(&self.ledger).note_failure();
             self.report.finding = Some(self.judge(stop, life.recovered)?);
             return Ok(());
         }
 
+        lock(&self.ledger).interrupt_load();
         self.report.kills += u64::from(!life.is_closed);
         self.report.kills_in_recovery += u64::from(life.recovered.is_none());
         self.directory.remove_copies()
@@ -244,6 +255,10 @@ impl<'a> Supervisor<'a> {
             if let Some(reporter) = self.reporter {
                 reporter.check()?;
                 self.progress.invite_power_cut(reporter);
+                if reporter.is_late() != self.is_unwitnessed {
+                    self.is_unwitnessed = !self.is_unwitnessed;
+                    self.directory.set_mark(UNWITNESSED, self.is_unwitnessed)?;
+                }
             }
 
             let ledger = lock(&self.ledger);
@@ -336,7 +351,7 @@ mod tests {
 
     /// Runs the supervisor with a shell script as the child.
     fn outcome_with(script: &str, patience: Duration) -> Result<Report> {
-        let directory = Directory::create(None).unwrap();
+        let directory = Directory::create(None, false).unwrap();
         let command = || {
             let mut command = Command::new("sh");
             command.args(["-c", script]);

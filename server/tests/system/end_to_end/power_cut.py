@@ -7,8 +7,9 @@ loses power under load, and sometimes again during recovery. There are two kinds
 - `strandline fuzz disk` with a witness runs on each file system.
 - One server and a cluster run on the first. The nodes lose power at once or one after the other.
 
-Three controls must lose writes, or the test could not see a loss: a disk that ignores flushes, ext4
-with `barrier=0`, and a server at level `memory`.
+The controls must lose writes, or the test could not see a loss: a disk that ignores flushes, one with
+a volatile cache of 5 ms, ext4 with `barrier=0`, and a server at level `memory`. `--cache-cuts N`
+only counts how often `fuzz disk` and a plain loop of synced writes catch that cache in N cuts each.
 
 It needs root, FUSE, loop devices and the mkfs of each file system.
 
@@ -56,18 +57,20 @@ def finish(process):
 def fuzz_round(parsed, disk, witness, rng, sabotage=None):
     """Cuts the power under `fuzz disk`, and verifies the store. Returns like `finish`."""
     words = ("disk", "--dir", f"{disk.path}/data", "--witness", witness)
+    # All disks have the same path, and a control may have left no verdict.
+    flags = ("--mib", "32", "--seed", str(rng.getrandbits(32)), *(["--replace"] if sabotage else []))
 
     def power_on():
         disk.power_on(rng.getrandbits(32), 0 if sabotage else rng.choice((0, 0.5, 1)))
 
     power_on()
-    fuzzer = start(parsed, *words, "--mib", "32", "--seed", str(rng.getrandbits(32)))
+    fuzzer = start(parsed, *words, *flags)
     try:
         line = fuzzer.stderr.readline()
         assert "cut the power" in line, (line, finish(fuzzer))
         if sabotage:
             sabotage(disk)
-        time.sleep(rng.uniform(0.3, 1 if sabotage else parsed.seconds_per_round))
+        time.sleep(rng.uniform(0.3, 1 if sabotage and not parsed.cache_cuts else parsed.seconds_per_round))
     finally:
         disk.cut_power()
         outcome = finish(fuzzer)
@@ -87,6 +90,24 @@ def fuzz_round(parsed, disk, witness, rng, sabotage=None):
     return finish(start(parsed, *words, "--verify"))
 
 
+def plain_round(parsed, disk, rng):
+    """Cuts the power under one thread that syncs small writes. Returns whether one is lost."""
+    disk.power_on()
+    path, record, synced = f"{disk.path}/log", b"x" * 4096, 0
+    with contextlib.suppress(OSError), open(path, "wb", buffering=0) as log:
+        run("sync", "--file-system", path)
+        disk.use_small_cache()
+        threading.Timer(rng.uniform(0.3, parsed.seconds_per_round), disk.cut_power).start()
+        while True:
+            log.write(record)
+            os.fdatasync(log.fileno())
+            synced += len(record)
+    disk.unmount()
+
+    disk.power_on()
+    return os.path.getsize(path) < synced
+
+
 @contextlib.contextmanager
 def new_disk(directory, file_system):
     disk = Disk(f"{directory}/fuzz/disk", file_system)
@@ -102,11 +123,22 @@ def fuzz_scenario(parsed, directory, file_system, witness):
     rng = random.Random(f"{parsed.seed} {file_system}")
     totals = collections.Counter(lost_or_wrong=0)
     with new_disk(directory, file_system) as disk:
-        for _ in range(parsed.rounds):
+        while totals["cuts"] < parsed.rounds:
             code, verdict = fuzz_round(parsed, disk, witness, rng)
+            disk.unmount()
+            # The cut can fall between two children, or into a stall of this machine.
+            if code == CANNOT and "no writes were being synced" in verdict:
+                totals.update(idle_cuts=1)
+                assert totals["idle_cuts"] <= CONTROL_ROUNDS_MAX, f"{file_system}: {verdict}"
+                continue
             assert code == GOOD, f"{file_system}: {verdict}"
             totals.update(cuts=1, acknowledged=verdict["acknowledged"])
-            disk.unmount()
+
+    # An empty disk in the same place has lost nothing.
+    with new_disk(directory, file_system) as disk:
+        disk.power_on()
+        outcome = finish(start(parsed, "disk", "--dir", f"{disk.path}/data", "--witness", witness, "--verify"))
+        assert outcome[0] == CANNOT and "another file system" in outcome[1], outcome
     return dict(totals)
 
 
@@ -120,6 +152,18 @@ def fuzz_control(parsed, directory, witness, sabotage):
             if code == BAD and verdict["lost"]:
                 return {"lost_or_wrong": verdict["lost"], **verdict}
     return {"lost_or_wrong": 0}
+
+
+def compare_loads(parsed, directory, witness):
+    """Counts the cuts in which each load catches a volatile cache of 5 ms."""
+    rng = random.Random(parsed.seed)
+    caught = collections.Counter(cuts=parsed.cache_cuts)
+    for _ in range(parsed.cache_cuts):
+        with new_disk(directory, "ext4") as disk:
+            caught["fuzz disk"] += fuzz_round(parsed, disk, witness, rng, Disk.use_small_cache)[0] == BAD
+        with new_disk(directory, "ext4") as disk:
+            caught["plain loop"] += plain_round(parsed, disk, rng)
+    return {"results": dict(caught), "good": True}
 
 
 class Machines:
@@ -238,6 +282,8 @@ def run_all(parsed, directory):
     try:
         address = json.loads(witness.stdout.readline())["address"]
         threading.Thread(target=witness.stdout.read, daemon=True).start()
+        if parsed.cache_cuts:
+            return compare_loads(parsed, directory, address)
         for file_system in file_systems:
             name = f"{file_system}, fuzz disk"
             results[name] = fuzz_scenario(parsed, directory, file_system, address)
@@ -245,6 +291,7 @@ def run_all(parsed, directory):
 
         if "ext4" in file_systems:
             controls["ignored flushes"] = fuzz_control(parsed, directory, address, Disk.ignore_flushes)
+            controls["cache of 5 ms"] = fuzz_control(parsed, directory, address, Disk.use_small_cache)
             controls["barrier=0"] = fuzz_control(parsed, directory, address, Disk.turn_barriers_off)
     finally:
         witness.kill()
@@ -279,5 +326,5 @@ def work(parsed, directory):
 
 
 if __name__ == "__main__":
-    sizes = {"rounds": 20, "writes_per_round": 5000, "seconds_per_round": 20}
+    sizes = {"rounds": 20, "writes_per_round": 5000, "seconds_per_round": 20, "cache_cuts": 0}
     main(work, arguments(__doc__, **sizes, file_systems=",".join(MKFS), nodes="1,3"))

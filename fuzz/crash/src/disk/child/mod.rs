@@ -38,6 +38,12 @@ use crate::FailureKind;
 const LOCK_WAIT: Duration = Duration::from_secs(10);
 /// Each bulk writer can have an ingestion under way when a backup begins, or begins again.
 const GAPS_MAX: usize = 4 * BULK_WRITERS;
+/// With a witness, this many small writers run. A few keep a sync in flight at all times, and more
+/// would only take the processor from the thread that syncs.
+const WITNESSED_WRITERS: usize = 4;
+/// With a witness, a bulk write waits for this many small ones. A volatile cache loses only the
+/// writes of its last milliseconds, and no small write is acknowledged while a large one is synced.
+const SMALL_WRITES_PER_BULK: u64 = 1000;
 /// Keeps a line within the size that a pipe writes atomically.
 const MESSAGE_CHARS_MAX: usize = 1000;
 
@@ -169,9 +175,11 @@ impl Life<'_> {
             (0, SMALL_WRITERS),
             (1, 1),
         ];
-        let is_filling = self.plan.task == Task::Fill;
-        let (bulk, small) = if is_filling { (BULK_WRITERS, 0) } else { pick(random, &mixes) };
-        let small = if self.plan.has_witness { SMALL_WRITERS } else { small };
+        let (bulk, small) = match self.plan.task {
+            Task::Fill => (BULK_WRITERS, 0),
+            _ if self.plan.has_witness => (1, WITNESSED_WRITERS),
+            _ => pick(random, &mixes),
+        };
         let first = random.index(BULK_WRITERS);
         let bulk_ids = (first..first + bulk).map(|id| id % BULK_WRITERS);
 
@@ -180,8 +188,11 @@ impl Life<'_> {
                 let writer = self.plan.workload.writer(id);
                 spawn(scope, "while writing", random, move |random| self.write(&writer, random));
             }
-            if !is_filling {
-                spawn(scope, "while reading", random, |random| self.read(random));
+            if self.plan.task == Task::Fill {
+                return;
+            }
+            spawn(scope, "while reading", random, |random| self.read(random));
+            if !self.plan.has_witness {
                 spawn(scope, "while compacting", random, |random| self.compact(random));
                 spawn(scope, "while copying", random, move |random| self.copy(job, random));
             }
@@ -209,12 +220,23 @@ impl Life<'_> {
         self.acknowledged.each_ref().map(|count| count.load(SeqCst))
     }
 
+    /// Waits until the small writers have made `count` writes in this life.
+    fn await_small_writes(&self, count: u64) {
+        let sum = |counts: &Counts| counts[BULK_WRITERS..].iter().sum::<u64>();
+        while sum(&self.acknowledged()) < sum(&self.at_start) + count && !self.is_over() {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
     fn write(&self, writer: &Writer, mut random: Random) -> Result {
         // A job's snapshot or checkpoint keeps overwritten data on the disk, so limit that data.
         let first = self.at_start[writer.id()];
         let end = if writer.is_bulk() { first + writer.ring_len() / 2 } else { u64::MAX };
 
         for number in (first..end).take_while(|_| !self.is_over()) {
+            if self.plan.has_witness && writer.is_bulk() {
+                self.await_small_writes((number - first) * SMALL_WRITES_PER_BULK);
+            }
             let write = writer.write(number);
             let durability = match write.call {
                 Call::Ingestion => Durability::Disk,

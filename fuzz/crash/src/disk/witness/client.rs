@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use strandline_cli_common::error::{Error, Result};
 use strandline_disk::sync::lock;
 
-use super::{Connection, Place, Record, Reply, Request, Run, SILENCE_MAX};
-use crate::disk::process::{Ledger, TICK};
+use super::evidence::GAP_MS_MAX;
+use super::{Connection, End, Place, Record, Reply, Request, Run, SILENCE_MAX};
+use crate::disk::process::{BATCH_TIME, Ledger};
 use crate::disk::workload::Counts;
 
 const HEARTBEAT: Duration = Duration::from_millis(20);
@@ -73,13 +74,20 @@ impl Client {
         }
     }
 
-    /// Registers the run, and starts to report the synced writes in `ledger`.
+    /// Lets a new run replace the record with this id.
+    pub(in crate::disk) fn set_verified(mut self, id: u64) -> Result<()> {
+        self.tell(&Request::Verified(id))
+    }
+
+    /// Registers the run, and starts to report the synced writes in `ledger`. Unless the run
+    /// `replaces` it, an earlier record that was never verified makes this fail.
     pub(in crate::disk) fn begin(
         mut self,
         run: Run,
+        replaces: bool,
         ledger: Arc<Mutex<Ledger>>,
     ) -> Result<Reporter> {
-        self.tell(&Request::Begin(run))?;
+        self.tell(&Request::Begin { run, replaces })?;
 
         let shared = Arc::new(Shared::default());
         let state = Arc::clone(&shared);
@@ -97,18 +105,23 @@ impl Client {
         let mut last_report = Instant::now();
         loop {
             let is_last = shared.should_stop.load(SeqCst);
-            let synced = lock(ledger).synced;
-            if synced != reported || last_report.elapsed() >= HEARTBEAT {
-                self.tell(&Request::Synced(Box::new(synced)))?;
+            let ledger = lock(ledger);
+            let synced = ledger.synced;
+            let idle_ms = ledger.idle_time().map(|time| time.as_millis() as u64);
+            drop(ledger);
+
+            if synced != reported || last_report.elapsed() >= HEARTBEAT || is_last {
+                self.tell(&Request::Synced { counts: Box::new(synced), idle_ms })?;
                 shared.has_reported_writes.store(synced != Counts::default(), SeqCst);
                 reported = synced;
                 last_report = Instant::now();
+                *lock(&shared.last_reply) = Some(last_report);
             }
 
             if is_last {
                 return Ok(());
             }
-            std::thread::sleep(TICK);
+            std::thread::sleep(BATCH_TIME);
         }
     }
 }
@@ -124,6 +137,7 @@ fn lost(address: &str, error: &io::Error) -> String {
 struct Shared {
     should_stop: AtomicBool,
     has_reported_writes: AtomicBool,
+    last_reply: Mutex<Option<Instant>>,
     failure: OnceLock<String>,
 }
 
@@ -149,9 +163,15 @@ impl Reporter {
         self.shared.has_reported_writes.load(SeqCst)
     }
 
-    /// Tells the witness that the run has ended without a power cut.
-    pub(in crate::disk) fn finish(self) -> Result<()> {
-        self.stop()?.tell(&Request::Finish)
+    /// Returns whether the witness may lack the writes that a power cut would now put at risk.
+    pub(in crate::disk) fn is_late(&self) -> bool {
+        let last_reply = *lock(&self.shared.last_reply);
+        last_reply.is_some_and(|time| time.elapsed() > Duration::from_millis(GAP_MS_MAX))
+    }
+
+    /// Sends the last writes, and tells the witness why the run has ended.
+    pub(in crate::disk) fn end(self, end: End) -> Result<()> {
+        self.stop()?.tell(&Request::End(end))
     }
 
     /// Makes the witness forget the run, which would otherwise take a removed store for a lost one.
@@ -160,7 +180,7 @@ impl Reporter {
     }
 
     /// Sends the last writes.
-    pub(in crate::disk) fn stop(self) -> Result<Client> {
+    fn stop(self) -> Result<Client> {
         self.shared.should_stop.store(true, SeqCst);
         let client = self.thread.join().expect("the reporter does not panic");
         self.shared.check().map(|()| client)

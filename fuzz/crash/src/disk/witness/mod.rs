@@ -6,13 +6,16 @@
 //! 2. On the same connection, it sends `Synced` whenever more writes are durable, and at least
 //!    every 20 ms. It sends a count only after the store has acknowledged it, so the witness may
 //!    know too few writes, but never too many.
-//! 3. If the power stays on, the run ends with `Finish`, or with `Discard` before it removes its
-//!    store.
+//! 3. If its machine keeps its power, the run ends with `End`, or with `Discard` before it removes
+//!    its store.
 //! 4. `--verify` sends `Fetch` on a new connection, and gets the [`Record`].
+//! 5. When it has checked the store, it sends `Verified` on a third connection. From then on, a new
+//!    run may replace the record.
 //!
 //! Both sides must be the same version of the program. Nothing is written to the witness's disk.
 
 mod client;
+mod evidence;
 mod record;
 mod server;
 
@@ -24,7 +27,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::client::{Client, Reporter};
-pub(super) use self::record::{Place, Record, Run};
+pub(super) use self::evidence::Evidence;
+pub(super) use self::record::{End, Place, Record, Run, boot_id};
 
 pub(crate) use self::server::{WitnessArgs, serve};
 use super::workload::Counts;
@@ -34,12 +38,21 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
-    Begin(Run),
-    Synced(Box<Counts>),
-    Finish,
+    Begin {
+        run: Run,
+        /// Whether the user has asked to replace a record that was never verified.
+        replaces: bool,
+    },
+    Synced {
+        counts: Box<Counts>,
+        /// See [`Record::idle_ms`].
+        idle_ms: Option<u64>,
+    },
+    End(End),
     Discard,
     /// Asks for the run with this id. If the directory has lost its id, the place identifies it.
     Fetch(Option<u64>, Place),
+    Verified(u64),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::disk::directory::FileSystem;
 use crate::disk::report::{Ages, beyond};
 use crate::disk::workload::{Counts, Workload};
 
@@ -32,30 +33,60 @@ pub(in crate::disk) struct Run {
     pub id: u64,
     pub place: Place,
     /// Tells a directory that is lost from one whose file system is not mounted.
-    pub mount_point: PathBuf,
+    pub file_system: FileSystem,
     /// Changes when the machine restarts. It is `None` if the system does not have one.
     pub boot_id: Option<String>,
     pub workload: Workload,
+}
+
+pub(in crate::disk) fn boot_id() -> Option<String> {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()
+}
+
+/// How a run has ended. The run itself reports the first three.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::disk) enum End {
+    /// Its time was over, and it has checked the store.
+    Finished,
+    /// Its disk no longer takes a synced write, and is not just full.
+    DiskFailed,
+    /// It could not continue for another reason.
+    Stopped,
+    /// Its connection was closed, so its machine was still running.
+    Closed,
+    /// Its reports have stopped, as they do when a machine loses its power.
+    Silence,
 }
 
 /// Times are in milliseconds since the run began, by the witness's clock.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(in crate::disk) struct Record {
     pub run: Run,
-    /// Whether the run has ended without a power cut.
-    pub is_finished: bool,
+    pub end: End,
+    /// The time without a synced write at the last report, or `None` if no load was running.
+    pub idle_ms: Option<u64>,
     /// The synced writes with the time of their report, oldest first.
     samples: Vec<(u64, Counts)>,
-    last_report_ms: u64,
 }
 
 impl Record {
     pub(super) fn new(run: Run) -> Record {
-        Record { run, is_finished: false, samples: Vec::new(), last_report_ms: 0 }
+        Record { run, end: End::Silence, idle_ms: None, samples: Vec::new() }
     }
 
-    pub(super) fn add(&mut self, now_ms: u64, synced: &Counts) {
-        self.last_report_ms = now_ms;
+    #[cfg(test)]
+    pub(in crate::disk) fn for_test() -> Record {
+        let root = Path::new("/");
+        Record::new(Run {
+            id: 1,
+            place: Place::here(root),
+            file_system: FileSystem::of(root),
+            boot_id: None,
+            workload: Workload::new(1, 0),
+        })
+    }
+
+    pub(in crate::disk) fn add(&mut self, now_ms: u64, synced: &Counts) {
         if *synced == self.synced() {
             return;
         }
@@ -85,11 +116,6 @@ impl Record {
         self.samples.last().map_or(0, |(ms, _)| *ms)
     }
 
-    /// Returns how long the run went on after its last synced write.
-    pub(in crate::disk) fn idle_ms(&self) -> u64 {
-        self.last_report_ms.saturating_sub(self.last_write_ms())
-    }
-
     /// Returns the ages of the writes beyond those that the store has `kept`, if there are any.
     pub(in crate::disk) fn ages(&self, kept: &Counts) -> Option<Ages> {
         let age_at = |lost: u64| {
@@ -106,10 +132,7 @@ mod tests {
 
     #[test]
     fn a_long_run_needs_few_samples_and_gives_accurate_ages() {
-        let place = Place::here(Path::new("/"));
-        let workload = Workload::new(1, 0);
-        let run = Run { id: 1, place, mount_point: "/".into(), boot_id: None, workload };
-        let mut record = Record::new(run);
+        let mut record = Record::for_test();
         // Writer 0 makes one write in each millisecond. Writer 1 stops 10 ms before the end.
         let counts = |first: u64, second: u64| {
             let mut counts = Counts::default();

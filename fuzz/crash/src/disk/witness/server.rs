@@ -3,8 +3,8 @@
 //! It has no passwords, but a stranger at another IP address cannot change a verdict:
 //!
 //! - Only the connection that began a run can add to its record.
-//! - Only the address of a run can replace a record that is still to be verified, or get it without
-//!   its id. Anybody can claim a host name and a directory, and cloned machines share them.
+//! - Only the address of a run can ask to replace a record that is still to be verified, or get it
+//!   without its id. Anybody can claim a host name and a directory, and cloned machines share them.
 //!
 //! A stranger can use up the connections and the records, whose number and size are bounded.
 
@@ -19,12 +19,13 @@ use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::{interrupt, outln};
 use strandline_disk::sync::lock;
 
-use super::{Connection, Place, Record, Reply, Request, Run, SILENCE_MAX};
+use super::evidence::GAP_MS_MAX;
+use super::{Connection, End, Place, Record, Reply, Request, Run, SILENCE_MAX};
 
 const CONNECTIONS_MAX: usize = 64;
 /// A record takes up to 600 KiB.
 const RECORDS_MAX: usize = 64;
-/// A request has two paths, or 32 numbers.
+/// A request has two paths, or 33 numbers.
 const REQUEST_LEN_MAX: usize = 16 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -44,19 +45,23 @@ struct Entry {
     /// Where the run has connected from.
     address: IpAddr,
     is_connected: bool,
-    /// Whether `--verify` has asked for the record.
-    is_fetched: bool,
+    /// Whether `--verify` has compared the store with the record.
+    is_verified: bool,
 }
 
 impl Entry {
+    /// Returns whether the record may be the only proof of a loss that nobody has seen yet.
+    fn awaits_verification(&self) -> bool {
+        !self.is_verified && self.record.end != End::Finished && self.record.acknowledged() > 0
+    }
+
     /// Returns whether a new run in `place` takes over from this one. A machine may get another
     /// address when it restarts. Its old record must still go, or a disk that loses the new run and
     /// brings the old directory back would pass.
     fn is_replaced_by(&self, place: &Place, address: IpAddr) -> bool {
-        let is_done = self.is_fetched || self.record.is_finished;
         !self.is_connected
             && self.record.run.place == *place
-            && (self.address == address || is_done)
+            && (self.address == address || !self.awaits_verification())
     }
 }
 
@@ -110,9 +115,10 @@ impl Witness {
         let mut connection = Connection::new(stream)?;
         let reply = match connection.receive(REQUEST_LEN_MAX, SILENCE_MAX)? {
             Request::Fetch(id, place) => self.fetch(id, &place, address),
-            Request::Begin(run) => {
+            Request::Verified(id) => self.set_verified(id),
+            Request::Begin { run, replaces } => {
                 let id = run.id;
-                match self.begin(run, address) {
+                match self.begin(run, replaces, address) {
                     Reply::Recorded => self.follow(id, &mut connection),
                     refusal => refusal,
                 }
@@ -122,10 +128,24 @@ impl Witness {
         connection.send(&reply)
     }
 
-    fn begin(&self, run: Run, address: IpAddr) -> Reply {
+    fn begin(&self, run: Run, replaces: bool, address: IpAddr) -> Reply {
         let mut entries = lock(&self.entries);
         if entries.iter().any(|entry| entry.record.run.id == run.id) {
             return Reply::Refused("has a run with the same id; start again".into());
+        }
+
+        // A disk that has lost the whole directory looks like one that was never tested.
+        let is_earlier =
+            |entry: &&Entry| entry.record.run.place == run.place && entry.address == address;
+        if let Some(earlier) = entries.iter().rfind(is_earlier)
+            && earlier.awaits_verification()
+            && !replaces
+        {
+            return Reply::Refused(format!(
+                "has an earlier run in this directory, whose {} writes were never verified; add \
+                 --verify to check them, or --replace to give them up",
+                earlier.record.acknowledged()
+            ));
         }
 
         // A directory holds one run at a time, so the store of an earlier one is gone.
@@ -137,7 +157,7 @@ impl Witness {
 
         let record = Record::new(run);
         self.announce("began", &record);
-        entries.push(Entry { record, address, is_connected: true, is_fetched: false });
+        entries.push(Entry { record, address, is_connected: true, is_verified: false });
         Reply::Recorded
     }
 
@@ -145,6 +165,7 @@ impl Witness {
     fn follow(&self, id: u64, connection: &mut Connection) -> Reply {
         let started = Instant::now();
         loop {
+            let last_report = Instant::now();
             let sent = connection.send(&Reply::Recorded);
             let request = sent.and_then(|()| connection.receive(REQUEST_LEN_MAX, SILENCE_MAX));
             let mut entries = lock(&self.entries);
@@ -152,18 +173,25 @@ impl Witness {
             let index = index.expect("the entry of a connected run stays");
             let Entry { record, is_connected, .. } = &mut entries[index];
 
-            if let Ok(Request::Synced(counts)) = &request {
+            if let Ok(Request::Synced { counts, idle_ms }) = &request {
+                record.idle_ms = *idle_ms;
                 record.add(started.elapsed().as_millis() as u64, counts);
                 continue;
             }
             *is_connected = false;
             match request {
-                Ok(Request::Finish) => {
-                    record.is_finished = true;
-                    self.announce("finished", record);
+                Ok(Request::End(end)) => {
+                    record.end = end;
+                    self.announce(
+                        if end == End::Finished { "finished" } else { "stopped" },
+                        record,
+                    );
                 }
                 Ok(Request::Discard) => self.announce("cancelled", &entries.remove(index).record),
                 _ => {
+                    // A machine that has restarted resets its old connections too, but later.
+                    let is_closed = last_report.elapsed() < Duration::from_millis(GAP_MS_MAX);
+                    record.end = if is_closed { End::Closed } else { End::Silence };
                     self.announce("disconnected", record);
                     return Reply::Refused("got no report in time; check the network".into());
                 }
@@ -177,17 +205,14 @@ impl Witness {
     fn fetch(&self, id: Option<u64>, place: &Place, address: IpAddr) -> Reply {
         let started = Instant::now();
         while started.elapsed() < SILENCE_MAX + Duration::from_secs(2) {
-            let mut entries = lock(&self.entries);
-            let found = entries.iter_mut().rfind(|entry| match id {
+            let entries = lock(&self.entries);
+            let found = entries.iter().rfind(|entry| match id {
                 Some(id) => entry.record.run.id == id,
                 None => entry.record.run.place == *place && entry.address == address,
             });
             match found {
                 Some(entry) if entry.is_connected => {}
-                Some(entry) => {
-                    entry.is_fetched = true;
-                    return Reply::Record(Box::new(entry.record.clone()));
-                }
+                Some(entry) => return Reply::Record(Box::new(entry.record.clone())),
                 None => return Reply::Refused(unknown(id, place, &entries)),
             }
 
@@ -195,6 +220,14 @@ impl Witness {
             std::thread::sleep(POLL_INTERVAL);
         }
         Reply::Refused("still gets reports from this run; wait until it has ended".into())
+    }
+
+    fn set_verified(&self, id: u64) -> Reply {
+        if let Some(entry) = lock(&self.entries).iter_mut().find(|entry| entry.record.run.id == id)
+        {
+            entry.is_verified = true;
+        }
+        Reply::Recorded
     }
 
     fn announce(&self, event: &str, record: &Record) {

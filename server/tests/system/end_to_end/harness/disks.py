@@ -7,6 +7,7 @@ process copy its cache to the image. A power cut kills the process, so the cache
 later request fails. The process speaks the few requests of the FUSE protocol that one file needs.
 """
 
+import collections
 import ctypes
 import errno
 import mmap
@@ -16,12 +17,14 @@ import signal
 import struct
 import subprocess
 import sys
+import time
 
 from harness import CannotRun, wait_for
 
 SIZE = 2 << 30
 SECTOR = 512
 WRITE_MAX = 128 << 10
+SMALL_CACHE_S = 0.005
 MKFS = {
     "ext4": ["mkfs.ext4", "-q", "-E", "lazy_itable_init=0,lazy_journal_init=0"],
     "xfs": ["mkfs.xfs", "-q"],
@@ -58,7 +61,7 @@ class Disk:
     def __init__(self, path, file_system):
         self.path, self.file_system = path, file_system
         self.image, self.file = f"{path}.image", f"{path}.fuse"
-        self.process = None
+        self.process, self.cut_signal = None, None
 
         os.makedirs(path, exist_ok=True)
         with open(self.image, "wb") as image, open(self.file, "wb"):
@@ -80,6 +83,8 @@ class Disk:
                 pass_fds=[number],
             )
 
+        self.cut_signal = signal.SIGKILL
+
         # Unmounting also detaches a loop device that `mount` has set up.
         run("mount", "-t", self.file_system, "-o", "loop", self.file, self.path)
 
@@ -87,13 +92,18 @@ class Disk:
         """Makes the disk confirm flushes without storing anything, until its power is cut."""
         self.process.send_signal(signal.SIGUSR1)
 
+    def use_small_cache(self):
+        """Makes the disk ignore flushes, and store each write `SMALL_CACHE_S` after it has arrived."""
+        self.process.send_signal(signal.SIGUSR2)
+        self.cut_signal = signal.SIGTERM
+
     def turn_barriers_off(self):
         """Makes ext4 send no more flushes, until it is unmounted."""
         run("mount", "-o", "remount,barrier=0", self.path)
 
     def cut_power(self):
         if self.process:
-            self.process.kill()
+            self.process.send_signal(self.cut_signal)
             self.process.wait()
 
     def unmount(self):
@@ -122,10 +132,16 @@ class Cache:
         self.dirty = []
         self.random = random.Random(seed)
         self.early_share, self.ignores_flush = early_share, False
+        # With a small cache, the writes that the image lacks, each with its deadline.
+        self.is_small, self.recent = False, collections.deque()
 
     def write(self, start, data):
         end = start + len(data)
         self.contents[start:end] = data
+        if self.is_small:
+            self.store_due()
+            self.recent.append((time.monotonic() + SMALL_CACHE_S, start, data))
+            return
         self.dirty.append((start, end))
 
         # A cut then finds this write torn, and stored ahead of earlier ones.
@@ -143,6 +159,15 @@ class Cache:
     def store(self, start, end):
         # Unlike a copy in memory, a system call is not killed in the middle of a sector.
         assert os.pwrite(self.image, self.contents[start:end], start) == end - start
+
+    def store_due(self):
+        """Stores the writes that have left a small cache. It may be interrupted and called again."""
+        now = time.monotonic()
+        self.flush()
+        while self.recent and self.recent[0][0] <= now:
+            _, start, data = self.recent[0]
+            assert os.pwrite(self.image, data, start) == len(data)
+            self.recent.popleft()
 
     def answer(self, opcode, body):
         """Returns the body of the reply, or None if the request is not supported."""
@@ -169,6 +194,9 @@ class Cache:
 def serve(fuse, cache):
     LIBC.prctl(SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
     signal.signal(signal.SIGUSR1, lambda *_: setattr(cache, "ignores_flush", True))
+    signal.signal(signal.SIGUSR2, lambda *_: setattr(cache, "is_small", True))
+    # A kill would also lose the writes that are only waiting for this process to run.
+    signal.signal(signal.SIGTERM, lambda *_: (cache.store_due(), os._exit(0)))
     while True:
         request = os.read(fuse, WRITE_MAX + 4096)
         _, opcode, unique = struct.unpack_from("=2IQ", request)
