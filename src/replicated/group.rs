@@ -39,6 +39,8 @@ pub struct Status {
     pub addresses: Vec<(u64, String)>,
     /// The last commit that this node has applied.
     pub applied: Position,
+    /// Whether this node is copying a snapshot, because no log has the commits that it lacks.
+    pub is_receiving_snapshot: bool,
     /// On the leader, each other member and the bytes of log that it lacks.
     pub lag_bytes: Vec<(u64, u64)>,
     /// The active [cluster version](Group::raise_cluster_version), unless this node is fenced.
@@ -111,6 +113,7 @@ impl Group {
             learners: members(true),
             addresses,
             applied: Position(status.applied.0),
+            is_receiving_snapshot: raft.receiving.is_some(),
             lag_bytes: peers.map(|peer| (NodeId::hosting(peer.id).0, peer.lag_bytes)).collect(),
             cluster_version: map.map(|map| map.formats.active.0),
             failure: host.failure().map(|error| error.to_string()),
