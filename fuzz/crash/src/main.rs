@@ -7,7 +7,11 @@ use crash_fuzzer::DiskCommand;
 use crash_fuzzer::campaign::{self, CampaignArgs};
 use strandline_cli_common::{error, interrupt};
 
-const COMMAND: &str = "cargo run --release -p crash-fuzzer --";
+const COMMAND: &str = if cfg!(feature = "replicated") {
+    "cargo run --release -p crash-fuzzer --features replicated --"
+} else {
+    "cargo run --release -p crash-fuzzer --"
+};
 
 /// Attack crash recovery with random programs and faults on a simulated disk, or on a real one.
 #[derive(Parser)]

@@ -311,3 +311,76 @@ fn the_witness_drops_a_stranger_that_sends_too_much() {
     Running::start(&format!("disk --verify --witness {address}"), Some(temp.path()))
         .cannot_run("does not know this run");
 }
+
+#[cfg(not(feature = "replicated"))]
+#[test]
+fn a_build_without_replication_names_the_command_that_has_it() {
+    let (code, _, errors) = Running::start("disk --replicas 3", None).end();
+    let command = "cargo run --release -p crash-fuzzer --features replicated -- disk --replicas 3";
+    assert!(code == Some(2) && errors.contains(command), "{code:?} {errors}");
+}
+
+#[cfg(feature = "replicated")]
+mod replicas {
+    use super::*;
+
+    const FLAGS: &str = "--replicas 3 --mib 16";
+
+    #[test]
+    #[ignore = "slow"]
+    fn a_run_passes_and_removes_its_directory() {
+        let temp = tempfile::tempdir().unwrap();
+        let result = Running::start(&format!("disk {FLAGS} --seconds 5"), Some(temp.path()));
+        let result = result.has_result(0);
+
+        for count in ["acknowledged", "kills", "current_reads"] {
+            assert!(result[count].as_u64() > Some(0), "{count}: {result}");
+        }
+        assert_eq!(result["full_checks"], 3);
+        assert!(names_in(temp.path()).is_empty());
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn a_verification_accepts_one_lost_replica_but_not_all() {
+        let temp = tempfile::tempdir().unwrap();
+        let (_witness, address) = Running::witness();
+        let verify = |flags: &str| {
+            Running::start(&format!("disk --witness {address} {flags}"), Some(temp.path()))
+        };
+        let lose = |node: u32| {
+            let dir = temp.path().join(format!("strandline-fuzz-disk/store/{node}"));
+            std::fs::remove_dir_all(dir).unwrap();
+        };
+
+        Running::witnessed_with(FLAGS, &address, temp.path()).kill();
+        verify("--verify --replicas 3").cannot_run(INTACT);
+        assert_eq!(verify("--verify --replicas 5").end().0, Some(2));
+        lose(1);
+        verify("--verify").cannot_run(INTACT);
+
+        for node in 1..=3 {
+            lose(node);
+        }
+        let failed = verify("--verify").has_result(1);
+        assert_eq!(failed["lost"], failed["acknowledged"]);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    #[ignore = "slow"]
+    fn a_paused_node_does_not_outlive_the_run() {
+        for signal in ["INT", "KILL"] {
+            let temp = tempfile::tempdir().unwrap();
+            let (_witness, address) = Running::witness();
+            let run = Running::witnessed_with(FLAGS, &address, temp.path());
+
+            let id = run.0.id();
+            let nodes = format!("$(grep -ls '^PPid:.{id}$' /proc/[0-9]*/status | cut -d/ -f3)");
+            let script = format!("kill -STOP {nodes}; kill -{signal} {id}");
+            assert!(Command::new("sh").args(["-c", &script]).status().unwrap().success());
+            // This returns only once every node has ended.
+            run.end();
+        }
+    }
+}

@@ -3,7 +3,7 @@
 //! | Entry | Contents |
 //! |---|---|
 //! | `run` | the random id of the run; it is locked while the run or its verification is going on |
-//! | `store` | the store |
+//! | `store` | the store, or one subdirectory for each replica |
 //! | `copy`, `backup` | a checkpoint or a restored backup, and a backup, while they are checked |
 //! | `passed` | exists if the store has passed its last check, so that a new run may replace it |
 //! | `unwitnessed` | exists while the witness does not answer, so that a power cut proves nothing |

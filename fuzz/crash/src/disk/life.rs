@@ -1,8 +1,8 @@
 //! What the parent and a child tell each other.
 //!
 //! A *life* is one child process, from its start to its end. The parent writes a [`Plan`] to the
-//! child's standard input, and later perhaps an empty line, which tells it to close the store. The
-//! child writes one [`Event`] per line to its standard output.
+//! child's standard input, and later one [`Order`] per line. The child writes one [`Event`] per
+//! line to its standard output.
 
 use std::path::{Path, PathBuf};
 
@@ -32,6 +32,18 @@ pub(super) struct Plan {
     /// Whether the power may be cut, so that synced writes should be in flight at all times.
     pub has_witness: bool,
     pub canary: Option<String>,
+    /// The cluster of a replicated store.
+    pub replicas: Option<Replicas>,
+    /// The child's index among the replicas.
+    pub node: usize,
+}
+
+/// The nodes of a replicated store, which all listen on 127.0.0.1.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Replicas {
+    /// Keeps the nodes apart from those of another run that gets one of their ports.
+    pub cluster_name: String,
+    pub ports: Vec<u16>,
 }
 
 impl Plan {
@@ -46,13 +58,30 @@ impl Plan {
             task: Task::Verify,
             has_witness: false,
             canary: None,
+            replicas: None,
+            node: 0,
         }
+    }
+
+    pub(super) fn nodes(&self) -> usize {
+        self.replicas.as_ref().map_or(1, |replicas| replicas.ports.len())
+    }
+
+    /// Returns the directory of the store, or of this replica, which is `store/1` for the first.
+    pub(super) fn store_dir(&self) -> PathBuf {
+        let store = self.dir.join(STORE);
+        if self.replicas.is_some() { store.join((self.node + 1).to_string()) } else { store }
+    }
+
+    /// Returns whether a writer belongs to this child. The replicas divide the writers among them.
+    pub(super) fn owns(&self, writer: usize) -> bool {
+        writer % self.nodes() == self.node
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Task {
-    /// Check every key, and close the store.
+    /// Check every key, and close the store. A replica stays open, because the others need it.
     Verify,
     /// Check the recent writes, and continue. The store is not closed before the job is done.
     Write(Option<Job>),
@@ -68,7 +97,7 @@ pub(super) enum Job {
     Backup,
 }
 
-/// Work that is counted for the report.
+/// Work and faults that are counted for the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Activity {
     Ingestion,
@@ -77,6 +106,37 @@ pub(super) enum Activity {
     Backup,
     FullCheck,
     Read,
+    Burst,
+    /// A read that was compared with the writes that all nodes had acknowledged.
+    CurrentRead,
+    /// A commit in a replica's change feed that was compared with the earlier ones.
+    FollowedCommit,
+    SnapshotTransfer,
+    LeaderKill,
+    KillOfAll,
+    Pause,
+    LeaderPause,
+    PauseOfAll,
+    Close,
+    EmptyDirectory,
+    FaultInSnapshot,
+}
+
+/// What the parent asks of a running child.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Order {
+    Close,
+    /// Check that a new snapshot has these writes, and answer with [`Activity::CurrentRead`].
+    Read(Box<Counts>),
+}
+
+/// A replica's own view of its place in the cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Role {
+    pub is_leader: bool,
+    pub is_receiving_snapshot: bool,
+    /// Whether every node is a voter, and none is being replaced.
+    pub has_all_voters: bool,
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -94,7 +154,11 @@ pub(super) enum Event {
         count: u64,
         is_synced: bool,
     },
-    Done(Activity),
+    /// An activity has been completed this many times.
+    Done(Activity, u64),
+    Role(Role),
+    /// A replica has checked every key, and this is the hash of its state.
+    Digest(u64),
     /// The last event of a child that has closed the store.
     Closed,
     /// The last event of a child that cannot continue.
@@ -151,11 +215,16 @@ impl Stop {
 
     /// Tells the limits of the machine from the faults of the store. Some errors, such as those of
     /// a backup's target, have their cause only as text.
-    fn unexpected(message: String) -> Stop {
+    pub(super) fn unexpected(message: String) -> Stop {
         if message.contains("No space left on device") || message.contains("quota exceeded") {
             return Stop::disk_full();
         }
-        let limits = ["Too many open files", "Cannot allocate memory", "Permission denied"];
+        let limits = [
+            "Too many open files",
+            "Cannot allocate memory",
+            "Permission denied",
+            "Address already in use",
+        ];
         if limits.iter().any(|limit| message.contains(limit)) {
             return Stop::Obstacle(message);
         }

@@ -10,6 +10,9 @@
 //! All writes follow from a seed (`workload`), so the expected state is one count for each writer.
 //! The supervisor keeps those counts across kills, and the witness keeps them across a power cut.
 //! The seed also decides the options and the faults, but not the timing of the threads.
+//!
+//! With `--replicas`, several children run at once, each with one replica and a share of the
+//! writers.
 
 pub(crate) mod child;
 mod directory;
@@ -31,10 +34,10 @@ use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::{free_space, quoted, require_free_space};
 
 use self::directory::{Directory, FileSystem, PASSED, UNWITNESSED};
-use self::life::{Plan, STORE};
+use self::life::{Plan, Replicas, STORE};
 use self::process::Ledger;
 use self::report::{Finding, Report};
-use self::supervisor::Supervisor;
+use self::supervisor::{Monitor, free_ports};
 use self::witness::{Client, End, Evidence, Place, Record, Reporter, Run, boot_id};
 use self::workload::{Counts, Workload};
 use crate::FailureKind;
@@ -46,10 +49,14 @@ const SECONDS_WITH_WITNESS: u64 = 600;
 const MIB_MIN: u64 = 16;
 /// Without `--mib`, the store may grow by this much for each second of the run.
 const MIB_PER_SECOND: u64 = 8;
-/// A run needs `SPACE_FACTOR * mib + SPACE_EXTRA_MIB`. The store, a backup and the restored backup
-/// can each take twice the size of the data. The rest is for their WALs and reserves.
-const SPACE_FACTOR: u64 = 6;
-const SPACE_EXTRA_MIB: u64 = 384;
+/// Large replicas would spend the run on copying snapshots.
+const REPLICA_MIB_PER_SECOND: u64 = 1;
+/// A run needs `copies * (SPACE_FACTOR * mib + SPACE_EXTRA_MIB)`. Each copy can take twice the size
+/// of the data, and the rest is for its WAL and its reserve.
+const SPACE_FACTOR: u64 = 2;
+const SPACE_EXTRA_MIB: u64 = 128;
+/// A local store, a backup and the restored backup.
+const LOCAL_COPIES: u64 = 3;
 
 /// The flags of `fuzz disk`.
 #[derive(Debug, Args)]
@@ -58,11 +65,15 @@ pub struct DiskArgs {
     /// strandline-fuzz-disk. The default is a temporary directory.
     #[arg(long)]
     dir: Option<PathBuf>,
+    /// Crash a replicated store with this many nodes, each in a process of its own.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(3..=5))]
+    replicas: Option<u64>,
     /// Stop crashing the store after this many seconds. The default is 30, or 600 with a witness.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1 << 30))]
     seconds: Option<u64>,
     /// Let the data grow to about this many MiB. The run needs six times as much space, plus 384
-    /// MiB. The default is 8 for each second, within half of the free space.
+    /// MiB, and more with replicas. The default is 8 for each second, or 1 with replicas, within
+    /// half of the free space.
     #[arg(long, value_parser = clap::value_parser!(u64).range(MIB_MIN..=1 << 24))]
     mib: Option<u64>,
     /// The seed of the writes, the options and the kills. The default is taken from the clock.
@@ -110,6 +121,9 @@ fn address(text: &str) -> std::result::Result<String, &'static str> {
 /// Returns whether the store has passed. `command` is how the user starts the fuzzer, and `child`
 /// starts a child.
 pub(crate) fn run(args: &DiskArgs, command: &str, child: &dyn Fn() -> Command) -> Result<bool> {
+    if args.replicas.is_some() {
+        require_replication()?;
+    }
     let report = match (&args.dir, &args.witness) {
         (Some(dir), Some(witness)) if args.verify => verify(args, dir, witness, child)?,
         _ => crash(args, command, child)?,
@@ -122,6 +136,20 @@ pub(crate) fn run(args: &DiskArgs, command: &str, child: &dyn Fn() -> Command) -
     Ok(report.finding.is_none())
 }
 
+/// Fails in a build without replication. Only the program `crash-fuzzer` can be one.
+fn require_replication() -> Result<()> {
+    if cfg!(feature = "replicated") {
+        return Ok(());
+    }
+    let words: Vec<_> = std::env::args_os().skip(1).map(|word| quoted(word.as_ref())).collect();
+    let reason = format!(
+        "this build has no replicated store; run `cargo run --release -p crash-fuzzer --features \
+         replicated -- {}`",
+        words.join(" ")
+    );
+    Err(Error::Usage { reason })
+}
+
 fn crash(args: &DiskArgs, command: &str, child: &dyn Fn() -> Command) -> Result<Report> {
     let directory = Directory::create(args.dir.as_deref(), args.replace)?;
     let ledger = Arc::default();
@@ -130,8 +158,8 @@ fn crash(args: &DiskArgs, command: &str, child: &dyn Fn() -> Command) -> Result<
         Err(error) => return directory.remove().and(Err(error)),
     };
 
-    let supervisor = Supervisor::new(child, &directory, plan, ledger, reporter.as_ref(), args.json);
-    let mut report = match supervisor.crash_and_verify(Duration::from_secs(args.seconds())) {
+    let monitor = Monitor::new(child, &directory, plan, ledger, reporter.as_ref(), args.json);
+    let mut report = match monitor.crash_and_verify(Duration::from_secs(args.seconds())) {
         Ok(report) => report,
         Err(error) => return Err(give_up(error, directory, reporter)),
     };
@@ -140,8 +168,10 @@ fn crash(args: &DiskArgs, command: &str, child: &dyn Fn() -> Command) -> Result<
         let dir =
             args.dir.as_ref().map(|dir| format!(" --dir {}", quoted(dir))).unwrap_or_default();
         let canary = args.canary().map(|name| format!(" --canary {name}")).unwrap_or_default();
+        let replicas =
+            args.replicas.map(|count| format!(" --replicas {count}")).unwrap_or_default();
         let flags = format!("--seconds {} --mib {mib} --seed {}", args.seconds(), report.seed);
-        report.replay = Some(format!("{command} disk{dir} {flags}{canary}"));
+        report.replay = Some(format!("{command} disk{replicas}{dir} {flags}{canary}"));
     } else if reporter.is_none() {
         return directory.remove().map(|()| report);
     }
@@ -155,27 +185,47 @@ fn crash(args: &DiskArgs, command: &str, child: &dyn Fn() -> Command) -> Result<
     Ok(Report { kept_dir: Some(directory.path().into()), ..report })
 }
 
-/// Chooses the size of the data in MiB, and registers the run with its witness.
+/// Returns the size of the data in MiB, and fails if the run would not fit into `dir`.
+fn choose_mib(args: &DiskArgs, dir: &Path) -> Result<u64> {
+    // A replica keeps its old state while it receives a snapshot.
+    let (copies, mib_per_second) = match args.replicas {
+        Some(replicas) => (replicas + 1, REPLICA_MIB_PER_SECOND),
+        None => (LOCAL_COPIES, MIB_PER_SECOND),
+    };
+    let free_mib = free_space(dir)?.map_or(u64::MAX, |bytes| bytes >> 20);
+    let fitting = (free_mib / 2 / copies).saturating_sub(SPACE_EXTRA_MIB) / SPACE_FACTOR;
+    let mib = args.mib.unwrap_or((args.seconds() * mib_per_second).min(fitting).max(MIB_MIN));
+
+    let needed_mib = copies * (SPACE_FACTOR * mib + SPACE_EXTRA_MIB);
+    require_free_space(dir.parent().unwrap_or(dir), needed_mib << 20).map(|()| mib)
+}
+
+/// Plans the run, and registers it with its witness. Returns the size of the data in MiB too.
 fn prepare(
     args: &DiskArgs,
     directory: &Directory,
     ledger: &Arc<Mutex<Ledger>>,
 ) -> Result<(u64, Plan, Option<Reporter>)> {
     let dir = directory.path();
-    let free_mib = free_space(dir)?.map_or(u64::MAX, |bytes| bytes >> 20);
-    let fitting = (free_mib / 2).saturating_sub(SPACE_EXTRA_MIB) / SPACE_FACTOR;
-    let mib = args.mib.unwrap_or((args.seconds() * MIB_PER_SECOND).min(fitting).max(MIB_MIN));
-    require_free_space(dir.parent().unwrap_or(dir), (SPACE_FACTOR * mib + SPACE_EXTRA_MIB) << 20)?;
+    let id = directory.id().expect("a new directory has an id");
+    let mib = choose_mib(args, dir)?;
+    let ports = args.replicas.map(|count| free_ports(count as usize)).transpose()?;
+    let replicas = ports.map(|ports| Replicas { cluster_name: format!("fuzz-{id:016x}"), ports });
 
     let clock = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().subsec_nanos().into();
     let workload = Workload::new(args.seed.unwrap_or_else(clock), mib << 20);
     let has_witness = args.witness.is_some();
-    let plan = Plan { has_witness, canary: args.canary(), ..Plan::first(workload, dir) };
+    let plan = Plan {
+        has_witness,
+        canary: args.canary(),
+        replicas: replicas.clone(),
+        ..Plan::first(workload, dir)
+    };
     let Some(address) = &args.witness else { return Ok((mib, plan, None)) };
 
-    let id = directory.id().expect("a new directory has an id");
     let file_system = FileSystem::of(dir);
-    let run = Run { id, place: Place::here(dir), file_system, boot_id: boot_id(), workload };
+    let run =
+        Run { id, place: Place::here(dir), file_system, boot_id: boot_id(), workload, replicas };
     let reporter = Client::connect(address)?.begin(run, args.replace, Arc::clone(ledger))?;
     Ok((mib, plan, Some(reporter)))
 }
@@ -225,7 +275,8 @@ fn verify(
     let directory = Directory::find(dir)?;
     let record = Client::connect(witness)?.fetch(directory.id(), Place::here(directory.path()))?;
     check_verifiable(&directory, &record)?;
-    let mut report = compare(args, &directory, &record, child)?;
+    let plan = plan_verification(args, &directory, &record)?;
+    let mut report = compare(args, &directory, plan, record.synced(), child)?;
 
     // The verdict matters more than the marks, which a damaged file system or a lost witness may
     // refuse. Without them, the next run only asks for `--replace`.
@@ -277,28 +328,43 @@ fn check_verifiable(directory: &Directory, record: &Record) -> Result<()> {
     Err(Error::Refused { reason })
 }
 
-/// Checks that the store has the writes in the record, and that every key is right.
+/// The record says whether the store is replicated, so `--verify` does not need `--replicas`.
+fn plan_verification(args: &DiskArgs, directory: &Directory, record: &Record) -> Result<Plan> {
+    let replicas = record.run.replicas.clone();
+    if replicas.is_some() {
+        require_replication()?;
+    }
+
+    let plan = Plan::first(record.run.workload, directory.path());
+    let plan = Plan { has_witness: true, replicas, ..plan };
+    if args.replicas.is_some_and(|count| count != plan.nodes() as u64) {
+        let reason = "the run had another number of replicas; leave --replicas out".into();
+        return Err(Error::Usage { reason });
+    }
+    Ok(plan)
+}
+
+/// Checks that the store has the writes that were `synced`, and that every key is right.
 fn compare(
     args: &DiskArgs,
     directory: &Directory,
-    record: &Record,
+    plan: Plan,
+    synced: Counts,
     child: &dyn Fn() -> Command,
 ) -> Result<Report> {
     let path = directory.path();
-    let synced = record.synced();
     let store = path.join(STORE);
     if !store.try_exists().map_err(Error::path("find", &store))? {
         let message = format!("the store {} has vanished", store.display());
         let finding =
             Finding::new(FailureKind::LostWrite, message, &synced, Some(Counts::default()));
-        let seed = record.run.workload.seed();
+        let report = Report::new(plan.workload.seed(), plan.nodes());
         let warnings = vec!["if you have removed the store, its disk is not to blame".into()];
-        return Ok(Report { seed, finding: Some(finding), warnings, ..Report::default() });
+        return Ok(Report { finding: Some(finding), warnings, ..report });
     }
 
     let ledger = Arc::new(Mutex::new(Ledger::with(synced)));
-    let plan = Plan { has_witness: true, ..Plan::first(record.run.workload, path) };
-    match Supervisor::new(child, directory, plan, ledger, None, args.json).verify() {
+    match Monitor::new(child, directory, plan, ledger, None, args.json).verify() {
         Ok(report) => Ok(Report { kept_dir: Some(path.into()), ..report }),
         Err(Error::Interrupted) => {
             Err(Error::Refused { reason: "interrupted; verify again".into() })

@@ -1,17 +1,18 @@
-//! Starts a child, follows its events, and kills it.
+//! Starts a child, follows its events, and pauses or kills it.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
 use strandline_cli_common::error::{Error, Result};
 use strandline_disk::sync::lock;
 
-use super::life::{Activity, Event, Plan, Stop};
+use super::life::{Activity, Event, Order, Plan, Role, Stop};
 use super::workload::{Counts, WRITERS};
 use crate::FailureKind;
 
@@ -35,19 +36,22 @@ pub(super) struct Ledger {
     pub checked: Counts,
     pub acknowledgements: u64,
     pub activities: BTreeMap<Activity, u64>,
-    pub life: LifeState,
     /// When the last synced write was acknowledged, unless the load was interrupted after that.
     last_synced: Option<Instant>,
     /// When a child first failed. After a power cut of the disk alone, that is the time of the cut.
     first_failure: Option<Instant>,
 }
 
-/// What the latest child has reported.
+/// What one child has reported.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LifeState {
     pub is_opening: bool,
     pub recovered: Option<Counts>,
-    pub is_writing: bool,
+    pub acknowledgements: u64,
+    /// The number of [`Order::Read`] that the child has answered.
+    pub reads: u64,
+    pub role: Role,
+    pub digest: Option<u64>,
     pub is_closed: bool,
     pub stop: Option<Stop>,
 }
@@ -76,17 +80,24 @@ impl Ledger {
         self.first_failure.get_or_insert_with(Instant::now);
     }
 
-    fn record(&mut self, line: &str) {
+    pub(super) fn count(&mut self, activity: Activity, times: u64) {
+        *self.activities.entry(activity).or_default() += times;
+    }
+
+    fn record(&mut self, plan: &Plan, life: &mut LifeState, line: &str) {
         match Event::decode(line) {
-            Some(Event::Opening) => self.life.is_opening = true,
-            Some(Event::Recovered(counts)) => self.life.recovered = Some(*counts),
+            Some(Event::Opening) => life.is_opening = true,
+            Some(Event::Recovered(counts)) => life.recovered = Some(*counts),
             Some(Event::Checked) => {
-                // A program may rely on what it has read, even if that write never returned.
-                self.checked = self.life.recovered.unwrap_or(self.checked);
-                self.acknowledged = self.checked;
+                // A program may rely on what it has read, even if that write never returned. But a
+                // count can include writes without an effect, which only its own writer skips.
+                for writer in (0..WRITERS).filter(|writer| plan.owns(*writer)) {
+                    self.checked[writer] = life.recovered.unwrap_or(self.checked)[writer];
+                    self.acknowledged[writer] = self.checked[writer];
+                }
             }
             Some(Event::Acknowledged { writer: writer @ 0..WRITERS, count, is_synced }) => {
-                self.life.is_writing = true;
+                life.acknowledgements += 1;
                 self.acknowledgements += 1;
                 self.acknowledged[writer] = count;
                 if is_synced {
@@ -94,15 +105,24 @@ impl Ledger {
                     self.last_synced = Some(Instant::now());
                 }
             }
-            Some(Event::Done(activity)) => *self.activities.entry(activity).or_default() += 1,
-            Some(Event::Closed) => self.life.is_closed = true,
+            Some(Event::Done(activity, times)) => {
+                life.reads += u64::from(activity == Activity::CurrentRead);
+                self.count(activity, times);
+            }
+            Some(Event::Role(role)) => {
+                let has_begun = role.is_receiving_snapshot && !life.role.is_receiving_snapshot;
+                self.count(Activity::SnapshotTransfer, has_begun.into());
+                life.role = role;
+            }
+            Some(Event::Digest(digest)) => life.digest = Some(digest),
+            Some(Event::Closed) => life.is_closed = true,
             Some(Event::Stopped(stop)) => {
                 self.note_failure();
-                self.life.stop.get_or_insert(stop);
+                life.stop.get_or_insert(stop);
             }
             Some(Event::Acknowledged { .. }) | None => {
                 let reason = format!("the child process has printed {line:?}; please report this");
-                self.life.stop.get_or_insert(Stop::Obstacle(reason));
+                life.stop.get_or_insert(Stop::Obstacle(reason));
             }
         }
     }
@@ -111,35 +131,74 @@ impl Ledger {
 /// A running child. Dropping it kills the child.
 pub(super) struct Process {
     child: Child,
+    plan: Plan,
+    life: Arc<Mutex<LifeState>>,
     reader: JoinHandle<()>,
+    is_paused: bool,
+    /// The number of [`Order::Read`] that were sent.
+    reads: u64,
 }
 
 impl Process {
     pub(super) fn start(
         mut command: Command,
-        plan: &Plan,
+        plan: Plan,
         ledger: &Arc<Mutex<Ledger>>,
     ) -> Result<Process> {
-        lock(ledger).life = LifeState::default();
         let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let program = command.get_program().into();
         let mut child = spawned.map_err(|source| Error::Spawn { program, source })?;
 
         let output = child.stdout.take().expect("the output is piped");
-        let ledger = Arc::clone(ledger);
-        let reader = std::thread::spawn(move || follow(output, &ledger));
-        let mut process = Process { child, reader };
-        process.send(&serde_json::to_string(plan).expect("the directory's name is UTF-8"));
+        let line = serde_json::to_string(&plan).expect("the directory's name is UTF-8");
+        let life = Arc::<Mutex<LifeState>>::default();
+        let reader = std::thread::spawn({
+            let ledger = Arc::clone(ledger);
+            let life = Arc::clone(&life);
+            let plan = plan.clone();
+            move || follow(output, |line| lock(&ledger).record(&plan, &mut lock(&life), line))
+        });
+
+        let mut process = Process { child, plan, life, reader, is_paused: false, reads: 0 };
+        process.send(line);
         Ok(process)
     }
 
-    fn send(&mut self, line: &str) {
-        // This fails only if the child has ended, which its output shows too.
-        let _ = writeln!(self.child.stdin.as_mut().expect("the input is piped"), "{line}");
+    pub(super) fn plan(&self) -> &Plan {
+        &self.plan
     }
 
-    pub(super) fn ask_to_close(&mut self) {
-        self.send("");
+    /// The ledger must not be locked while this guard exists.
+    pub(super) fn life(&self) -> MutexGuard<'_, LifeState> {
+        lock(&self.life)
+    }
+
+    pub(super) fn role(&self) -> Role {
+        self.life().role
+    }
+
+    fn send(&mut self, line: String) {
+        // This fails only if the child has ended, which its output shows too.
+        let input = self.child.stdin.as_mut().expect("the input is piped");
+        let _ = input.write_all((line + "\n").as_bytes());
+    }
+
+    pub(super) fn order(&mut self, order: &Order) {
+        self.reads += u64::from(matches!(order, Order::Read(_)));
+        self.send(serde_json::to_string(order).expect("an order is plain data"));
+    }
+
+    /// Returns whether the child is running, and has answered every [`Order::Read`]. Waiting for
+    /// that keeps its input from filling up, which would block the parent.
+    pub(super) fn takes_read(&self) -> bool {
+        !self.is_paused && self.life().reads == self.reads
+    }
+
+    pub(super) fn set_paused(&mut self, is_paused: bool) {
+        // This fails only if the child has ended. Its id stays reserved until `wait`.
+        let signal = if is_paused { Signal::STOP } else { Signal::CONT };
+        let _ = kill_process(Pid::from_child(&self.child), signal);
+        self.is_paused = is_paused;
     }
 
     /// Returns whether the child has ended, and all its events are in the ledger.
@@ -147,11 +206,16 @@ impl Process {
         self.reader.is_finished()
     }
 
-    /// Kills the child if it is still running, and waits until all its events are in the ledger.
-    pub(super) fn kill(&mut self) -> Result<ExitStatus> {
-        let failed = |source| Error::System { what: "the status of the child process", source };
-        self.child.kill().map_err(failed)?;
+    /// Kills the child without waiting for its end. Returns whether it was still running.
+    pub(super) fn send_kill(&mut self) -> bool {
+        let was_running = !self.has_ended();
+        let _ = self.child.kill();
+        was_running
+    }
 
+    /// Waits until a killed child has ended, and all its events are in the ledger.
+    pub(super) fn wait(&mut self) -> Result<ExitStatus> {
+        let failed = |source| Error::System { what: "the status of the child process", source };
         let started = Instant::now();
         while started.elapsed() < EXIT_WAIT {
             match self.child.try_wait().map_err(failed)? {
@@ -170,11 +234,11 @@ impl Drop for Process {
     }
 }
 
-fn follow(output: ChildStdout, ledger: &Mutex<Ledger>) {
+fn follow(output: ChildStdout, record: impl Fn(&str)) {
     let mut output = BufReader::with_capacity(64 << 10, output);
     let mut line = String::new();
     while output.read_line(&mut line).is_ok() && line.ends_with('\n') {
-        lock(ledger).record(line.trim_end());
+        record(line.trim_end());
         line.clear();
 
         // Let lines collect, instead of being woken for each write.

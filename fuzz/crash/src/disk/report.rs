@@ -11,6 +11,34 @@ use super::life::{Activity, STORE};
 use super::workload::Counts;
 use crate::FailureKind;
 
+/// The name in the JSON and the label in the table of each activity that is reported.
+const LOCAL_ROWS: &[(&str, &str, Activity)] = &[
+    ("ingestions", "ingestions", Activity::Ingestion),
+    ("compactions", "ranges compacted", Activity::Compaction),
+    ("snapshots", "snapshots checked", Activity::Read),
+    ("checkpoints", "checkpoints checked", Activity::Checkpoint),
+    ("backups", "backups restored and checked", Activity::Backup),
+    ("full_checks", "checks of every key", Activity::FullCheck),
+];
+const REPLICATED_ROWS: &[(&str, &str, Activity)] = &[
+    ("leader_kills", "  the leader alone", Activity::LeaderKill),
+    ("pauses", "paused processes", Activity::Pause),
+    ("leader_pauses", "  the leader", Activity::LeaderPause),
+    ("kills_of_all", "kills of all nodes at once", Activity::KillOfAll),
+    ("pauses_of_all", "pauses of all nodes at once", Activity::PauseOfAll),
+    ("clean_restarts", "clean restarts", Activity::Close),
+    ("empty_directories", "starts with an empty directory", Activity::EmptyDirectory),
+    ("snapshot_transfers", "Raft snapshots begun", Activity::SnapshotTransfer),
+    ("faults_in_snapshots", "  faults during one", Activity::FaultInSnapshot),
+    ("async_bursts", "bursts of async writes", Activity::Burst),
+    ("ingestions", "ingestions", Activity::Ingestion),
+    ("compactions", "ranges compacted", Activity::Compaction),
+    ("snapshots", "snapshots checked", Activity::Read),
+    ("current_reads", "reads checked for staleness", Activity::CurrentRead),
+    ("followed_commits", "commits checked for repeats", Activity::FollowedCommit),
+    ("full_checks", "replicas checked and compared", Activity::FullCheck),
+];
+
 #[derive(Debug)]
 pub(super) struct Finding {
     pub kind: FailureKind,
@@ -50,6 +78,8 @@ pub(super) struct Ages {
 #[derive(Debug, Default)]
 pub(super) struct Report {
     pub seed: u64,
+    /// The number of nodes, which is 1 for a local store.
+    pub replicas: usize,
     pub seconds: f64,
     /// Whether this is the result of `--verify`, which has no counts but `acknowledged`.
     pub is_verification: bool,
@@ -69,6 +99,10 @@ pub(super) struct Report {
 }
 
 impl Report {
+    pub(super) fn new(seed: u64, replicas: usize) -> Report {
+        Report { seed, replicas, ..Report::default() }
+    }
+
     /// Returns each count with its name in the JSON and its label in the table.
     fn counts(&self) -> Vec<(&'static str, &'static str, u64)> {
         let done = |activity| self.activities.get(&activity).copied().unwrap_or(0);
@@ -78,18 +112,16 @@ impl Report {
             ("lost", "  lost", lost),
         ];
 
-        if !self.is_verification {
-            counts.extend([
-                ("kills", "killed processes", self.kills),
-                ("kills_in_recovery", "  during recovery", self.kills_in_recovery),
-                ("ingestions", "ingestions", done(Activity::Ingestion)),
-                ("compactions", "ranges compacted", done(Activity::Compaction)),
-                ("snapshots", "snapshots checked", done(Activity::Read)),
-                ("checkpoints", "checkpoints checked", done(Activity::Checkpoint)),
-                ("backups", "backups restored and checked", done(Activity::Backup)),
-                ("full_checks", "checks of every key", done(Activity::FullCheck)),
-            ]);
+        if self.is_verification {
+            return counts;
         }
+        counts.extend([
+            ("kills", "killed processes", self.kills),
+            ("kills_in_recovery", "  during recovery", self.kills_in_recovery),
+        ]);
+
+        let activities = if self.replicas > 1 { REPLICATED_ROWS } else { LOCAL_ROWS };
+        counts.extend(activities.iter().map(|&(name, label, of)| (name, label, done(of))));
         counts
     }
 
@@ -113,10 +145,9 @@ impl Report {
 
         if let Some(dir) = &self.kept_dir {
             if self.finding.is_some() {
-                outln!(
-                    "check the store's files with: strandline verify {}",
-                    quoted(&dir.join(STORE))
-                );
+                let store = dir.join(STORE);
+                let store = if self.replicas > 1 { store.join("1") } else { store };
+                outln!("check the store's files with: strandline verify {}", quoted(&store));
             }
             outln!("the run's directory is kept; remove it with: rm -r {}", quoted(dir));
         }
@@ -144,6 +175,7 @@ impl Report {
         });
         let mut object = json!({
             "seed": self.seed,
+            "replicas": self.replicas,
             "seconds": self.seconds,
             "store_bytes": self.store_bytes,
             "failure": failure,

@@ -4,7 +4,7 @@
 Each store has its own disk, which loses, tears and reorders the writes that were not flushed. It
 loses power under load, and sometimes again during recovery. There are two kinds of load:
 
-- `strandline fuzz disk` with a witness runs on each file system.
+- `strandline fuzz disk` with a witness runs on each file system, and with three replicas on the first.
 - One server and a cluster run on the first. The nodes lose power at once or one after the other.
 
 The controls must lose writes, or the test could not see a loss: a disk that ignores flushes, one with
@@ -32,6 +32,7 @@ from harness.disks import MKFS, Disk, make_mounts_private, run
 from harness.nodes import Cluster, Nodes
 from harness.writers import Writer, check, settle_unknown
 
+REPLICAS = ("--replicas", "3")
 CONNECTIONS = 3
 PIPELINE = 16
 # A small budget makes memtables small, so that cuts also hit flushes and compactions.
@@ -54,11 +55,11 @@ def finish(process):
     return process.returncode, json.loads(output) if output else errors
 
 
-def fuzz_round(parsed, disk, witness, rng, sabotage=None):
+def fuzz_round(parsed, disk, witness, rng, sabotage=None, flags=()):
     """Cuts the power under `fuzz disk`, and verifies the store. Returns like `finish`."""
     words = ("disk", "--dir", f"{disk.path}/data", "--witness", witness)
     # All disks have the same path, and a control may have left no verdict.
-    flags = ("--mib", "32", "--seed", str(rng.getrandbits(32)), *(["--replace"] if sabotage else []))
+    flags = (*flags, "--mib", "128", "--seed", str(rng.getrandbits(32)), *(["--replace"] if sabotage else []))
 
     def power_on():
         disk.power_on(rng.getrandbits(32), 0 if sabotage else rng.choice((0, 0.5, 1)))
@@ -118,13 +119,13 @@ def new_disk(directory, file_system):
     shutil.rmtree(f"{directory}/fuzz")
 
 
-def fuzz_scenario(parsed, directory, file_system, witness):
+def fuzz_scenario(parsed, directory, file_system, witness, flags=()):
     """Cuts the power under `fuzz disk` in each round. Returns the totals."""
     rng = random.Random(f"{parsed.seed} {file_system}")
     totals = collections.Counter(lost_or_wrong=0)
     with new_disk(directory, file_system) as disk:
         while totals["cuts"] < parsed.rounds:
-            code, verdict = fuzz_round(parsed, disk, witness, rng)
+            code, verdict = fuzz_round(parsed, disk, witness, rng, flags=flags)
             disk.unmount()
             # The cut can fall between two children, or into a stall of this machine.
             if code == CANNOT and "no writes were being synced" in verdict:
@@ -142,13 +143,13 @@ def fuzz_scenario(parsed, directory, file_system, witness):
     return dict(totals)
 
 
-def fuzz_control(parsed, directory, witness, sabotage):
+def fuzz_control(parsed, directory, witness, sabotage, flags=()):
     """Repeats a power cut until `fuzz disk` finds a loss, and returns that verdict."""
     rng = random.Random(f"{parsed.seed} {sabotage.__name__}")
     for _ in range(CONTROL_ROUNDS_MAX):
         # A file system that has lost flushed writes may be too damaged for a verdict.
         with new_disk(directory, "ext4") as disk, contextlib.suppress(CannotRun):
-            code, verdict = fuzz_round(parsed, disk, witness, rng, sabotage)
+            code, verdict = fuzz_round(parsed, disk, witness, rng, sabotage, flags)
             if code == BAD and verdict["lost"]:
                 return {"lost_or_wrong": verdict["lost"], **verdict}
     return {"lost_or_wrong": 0}
@@ -289,7 +290,12 @@ def run_all(parsed, directory):
             results[name] = fuzz_scenario(parsed, directory, file_system, address)
             print(name, results[name], file=sys.stderr)
 
+        name = f"{file_systems[0]}, fuzz disk with replicas"
+        results[name] = fuzz_scenario(parsed, directory, file_systems[0], address, REPLICAS)
+        print(name, results[name], file=sys.stderr)
+
         if "ext4" in file_systems:
+            controls["replicas"] = fuzz_control(parsed, directory, address, Disk.ignore_flushes, REPLICAS)
             controls["ignored flushes"] = fuzz_control(parsed, directory, address, Disk.ignore_flushes)
             controls["cache of 5 ms"] = fuzz_control(parsed, directory, address, Disk.use_small_cache)
             controls["barrier=0"] = fuzz_control(parsed, directory, address, Disk.turn_barriers_off)

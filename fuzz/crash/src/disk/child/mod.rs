@@ -6,9 +6,14 @@
 //! 3. It starts writers, a reader, a thread that compacts, and one that copies the store.
 //! 4. It works until it is killed, or is told to close the store.
 //!
+//! A replica does the same with its share of the writers, and has the threads of `replica` in
+//! place of the one that copies.
+//!
 //! The first failure of any thread ends the process at once, which leaves the files as they are.
 
 mod options;
+#[cfg(feature = "replicated")]
+mod replica;
 mod store;
 
 use std::fs::File;
@@ -30,7 +35,7 @@ use strandline_engine::{EngineOptions, GroupId};
 use self::options::pick;
 use self::store::{Access, Result, Store, require};
 use super::directory::remove_tree;
-use super::life::{Activity, BACKUP, COPY, Event, Job, Plan, STORE, Stop, Task};
+use super::life::{Activity, BACKUP, COPY, Event, Job, Order, Plan, STORE, Stop, Task};
 use super::workload::{BULK_WRITERS, Call, Counts, WRITERS, Writer};
 use crate::FailureKind;
 
@@ -65,13 +70,10 @@ pub(crate) fn run() -> strandline_cli_common::error::Result<bool> {
         stop(Stop::Finding(FailureKind::Panic, panic.to_string().replace('\n', " ")));
     }));
 
-    // Standard input ends when the parent dies, however it dies.
-    std::thread::spawn(|| {
-        for _ in std::io::stdin().lines().map_while(|line| line.ok()) {
-            SHOULD_CLOSE.store(true, SeqCst);
-        }
-        std::process::exit(EXIT_CANNOT.into());
-    });
+    // A paused child would not notice the end of its input.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL));
+    std::thread::spawn(obey);
 
     #[cfg(any(feature = "canary", debug_assertions))]
     if let Some(name) = &plan.canary {
@@ -80,6 +82,23 @@ pub(crate) fn run() -> strandline_cli_common::error::Result<bool> {
     live(&plan).unwrap_or_else(|reason| stop(reason));
     send(&Event::Closed);
     Ok(true)
+}
+
+/// Follows the parent's orders. Standard input ends when the parent dies, however it dies.
+fn obey() {
+    for line in std::io::stdin().lines().map_while(|line| line.ok()) {
+        match serde_json::from_str(&line) {
+            Ok(Order::Close) => SHOULD_CLOSE.store(true, SeqCst),
+            #[cfg(feature = "replicated")]
+            Ok(Order::Read(acknowledged)) => replica::queue_read(*acknowledged),
+            _ => break,
+        }
+    }
+    std::process::exit(EXIT_CANNOT.into());
+}
+
+fn done(activity: Activity) {
+    send(&Event::Done(activity, 1));
 }
 
 fn send(event: &Event) {
@@ -102,53 +121,57 @@ fn live(plan: &Plan) -> Result {
         return Err(Stop::Obstacle(reason.into()));
     }
     let mut random = Random::new(plan.seed);
+    #[cfg(feature = "replicated")]
+    if let Some(replicas) = &plan.replicas {
+        return replica::live(plan, replicas, &mut random);
+    }
+
     let is_unsynced = plan.task == Task::Fill || !plan.has_witness && random.chance(250);
     let durability = if is_unsynced { Durability::Memory } else { Durability::Disk };
     let options = options::choose(plan, durability, &mut random);
 
     send(&Event::Opening);
-    let store = open(plan, options).map_err(|stop| stop.during("the store does not open"))?;
-    let counts = check_recovered(plan, &store, &mut random)
-        .map_err(|stop| stop.during("in the reopened store"))?;
-    send(&Event::Checked);
+    let store = open(plan, &options.create(plan.promised == Counts::default()))
+        .and_then(|db| Store::new(db, plan.workload))
+        .map_err(|stop| stop.during("the store does not open"))?;
+    let counts = check_recovered(plan, &store, &mut random)?;
 
     if plan.task != Task::Verify {
         let job = if let Task::Write(job) = plan.task { job } else { None };
-        let acknowledged = counts.map(AtomicU64::new);
-        let has_job = AtomicBool::new(job.is_some());
-        let life =
-            Life { plan, store: &store, durability, at_start: counts, acknowledged, has_job };
-        life.work(job, &mut random);
+        Life::new(plan, &store, durability, counts).work(job, &mut random);
     }
     store.close().map_err(|stop| stop.during("the store does not close"))
 }
 
-fn open(plan: &Plan, options: Options) -> Result<Store> {
-    let options = options.create(plan.promised == Counts::default());
+fn open(plan: &Plan, options: &Options) -> Result<Db> {
     let started = Instant::now();
     loop {
-        match options.open(plan.dir.join(STORE)) {
+        match options.open(plan.store_dir()) {
             Err(strandline::Error::Locked(_)) if started.elapsed() < LOCK_WAIT => {
                 std::thread::sleep(Duration::from_millis(10));
             }
-            opened => return Store::new(opened?, plan.workload),
+            opened => return Ok(opened?),
         }
     }
 }
 
 fn check_recovered(plan: &Plan, store: &Store, random: &mut Random) -> Result<Counts> {
-    let view = store.view();
-    let counts = view.counts()?;
-    send(&Event::Recovered(Box::new(counts)));
-    require(&plan.promised, &counts)?;
+    let mut check = || {
+        let view = store.view();
+        let counts = view.counts()?;
+        send(&Event::Recovered(Box::new(counts)));
+        require(&plan.promised, &counts)?;
 
-    if plan.task == Task::Verify {
-        view.check_all(&counts)?;
-        send(&Event::Done(Activity::FullCheck));
-    } else {
-        view.check_recent(&plan.checked, &counts, random)?;
-    }
-    Ok(counts)
+        if plan.task == Task::Verify {
+            view.check_all(&counts)?;
+            done(Activity::FullCheck);
+        } else {
+            view.check_recent(&plan.checked, &counts, random)?;
+        }
+        send(&Event::Checked);
+        Ok(counts)
+    };
+    check().map_err(|stop: Stop| stop.during("in the reopened store"))
 }
 
 /// What the threads share.
@@ -163,7 +186,17 @@ struct Life<'a> {
     has_job: AtomicBool,
 }
 
-impl Life<'_> {
+impl<'a> Life<'a> {
+    /// `at_start` are the writes that the child has found in its store.
+    fn new(plan: &'a Plan, store: &'a Store, durability: Durability, at_start: Counts) -> Self {
+        // The count of another node's writer can include writes that it has yet to make.
+        let acknowledged = std::array::from_fn(|writer| {
+            AtomicU64::new(if plan.owns(writer) { at_start[writer] } else { plan.promised[writer] })
+        });
+        let has_job = AtomicBool::new(matches!(plan.task, Task::Write(Some(_))));
+        Life { plan, store, durability, at_start, acknowledged, has_job }
+    }
+
     /// Returns once the store is to be closed, and every thread has ended. A thread that hangs
     /// therefore keeps the child from ending, which the parent notices.
     fn work(&self, job: Option<Job>, random: &mut Random) {
@@ -197,7 +230,10 @@ impl Life<'_> {
                 spawn(scope, "while copying", random, move |random| self.copy(job, random));
             }
         });
+        self.check_background();
+    }
 
+    fn check_background(&self) {
         if let Some(error) = self.store.db().corruption().pop() {
             stop(Stop::from(error).during("in the background"));
         }
@@ -220,6 +256,11 @@ impl Life<'_> {
         self.acknowledged.each_ref().map(|count| count.load(SeqCst))
     }
 
+    fn acknowledge(&self, writer: &Writer, count: u64, is_synced: bool) {
+        self.acknowledged[writer.id()].fetch_max(count, SeqCst);
+        send(&Event::Acknowledged { writer: writer.id(), count, is_synced });
+    }
+
     /// Waits until the small writers have made `count` writes in this life.
     fn await_small_writes(&self, count: u64) {
         let sum = |counts: &Counts| counts[BULK_WRITERS..].iter().sum::<u64>();
@@ -231,7 +272,8 @@ impl Life<'_> {
     fn write(&self, writer: &Writer, mut random: Random) -> Result {
         // A job's snapshot or checkpoint keeps overwritten data on the disk, so limit that data.
         let first = self.at_start[writer.id()];
-        let end = if writer.is_bulk() { first + writer.ring_len() / 2 } else { u64::MAX };
+        let is_limited = writer.is_bulk() && self.plan.replicas.is_none();
+        let end = if is_limited { first + writer.ring_len() / 2 } else { u64::MAX };
 
         for number in (first..end).take_while(|_| !self.is_over()) {
             if self.plan.has_witness && writer.is_bulk() {
@@ -247,12 +289,11 @@ impl Life<'_> {
             };
             self.store.write(writer, number, &write, durability, &mut random)?;
 
-            let count = number + 1;
-            let is_synced = durability == Durability::Disk;
-            self.acknowledged[writer.id()].store(count, SeqCst);
-            send(&Event::Acknowledged { writer: writer.id(), count, is_synced });
+            // A replicated store syncs every write.
+            let is_synced = durability == Durability::Disk || self.plan.replicas.is_some();
+            self.acknowledge(writer, number + 1, is_synced);
             if write.call == Call::Ingestion {
-                send(&Event::Done(Activity::Ingestion));
+                done(Activity::Ingestion);
             }
 
             if random.chance(100) {
@@ -280,8 +321,8 @@ impl Life<'_> {
             let count = view.count(&writer)?;
             if count < acknowledged {
                 return Err(Stop::wrong(format!(
-                    "a snapshot has {count} writes of writer {}, but {acknowledged} were \
-                     acknowledged before it",
+                    "stale read: a snapshot has {count} writes of writer {}, but {acknowledged} \
+                     were acknowledged before it",
                     writer.id()
                 )));
             }
@@ -291,7 +332,7 @@ impl Life<'_> {
                 view.check_block(&writer, writer.block_of(number), count, access)?;
             }
             view.check_accounts()?;
-            send(&Event::Done(Activity::Read));
+            done(Activity::Read);
         }
         Ok(())
     }
@@ -304,7 +345,7 @@ impl Life<'_> {
             start.truncate("00/0".len());
 
             self.store.keyspace(&writer).compact_range(start.clone()..start + "~")?;
-            send(&Event::Done(Activity::Compaction));
+            done(Activity::Compaction);
         }
         Ok(())
     }
@@ -313,7 +354,7 @@ impl Life<'_> {
         if let Some(job) = job {
             self.pause(&mut random, 200);
             self.run_job(job)?;
-            send(&Event::Done(Activity::FullCheck));
+            done(Activity::FullCheck);
             self.has_job.store(false, SeqCst);
         }
 
@@ -343,7 +384,7 @@ impl Life<'_> {
         let promised = self.acknowledged();
         self.store.db().checkpoint(self.plan.dir.join(COPY))?;
         self.check_copy(&promised, check).map_err(|stop| stop.during("in a checkpoint"))?;
-        send(&Event::Done(Activity::Checkpoint));
+        done(Activity::Checkpoint);
         Ok(())
     }
 
@@ -393,7 +434,7 @@ impl Life<'_> {
 
         let checked = self.check_copy(&promised, |view, counts| view.check_all(counts));
         checked.map_err(|stop| stop.during("in a restored backup"))?;
-        send(&Event::Done(Activity::Backup));
+        done(Activity::Backup);
         Ok(())
     }
 

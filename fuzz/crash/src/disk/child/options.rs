@@ -41,8 +41,9 @@ pub(super) fn choose(plan: &Plan, durability: Durability, random: &mut Random) -
             .prefix_filter(pick(random, &DATA), plan.workload.writer(0).prefix(0).len());
     }
 
-    // A power cut must test the sync method that the user's own store would get.
-    let varies_method = !plan.has_witness && random.chance(300);
+    // A power cut must test the sync method that the user's own store would get. Replicas would
+    // all probe the methods in the same directory.
+    let varies_method = !plan.has_witness && plan.replicas.is_none() && random.chance(300);
     let sync_method = varies_method.then(|| other_sync_method(&plan.dir, random)).flatten();
     options.with_engine(|options| {
         options.sync_method = sync_method;

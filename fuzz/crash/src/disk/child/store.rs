@@ -1,6 +1,6 @@
 //! Makes the writes of the workload in a real store, and compares a snapshot with them.
 
-use strandline::{Db, Durability, Keyspace, Readable, Snapshot, Transaction, Value};
+use strandline::{Batch, Db, Durability, Keyspace, Readable, Snapshot, Transaction, Value};
 use strandline_disk::random::Random;
 
 use crate::FailureKind;
@@ -13,6 +13,10 @@ pub(super) type Result<T = ()> = std::result::Result<T, Stop>;
 
 /// The keyspaces among which the writers' blocks are divided.
 pub(super) const DATA: [&str; 3] = ["default", "red", "green"];
+
+/// The keyspaces with the head of each writer, and with the balance of each account.
+pub(super) const HEADS: &str = "heads";
+pub(super) const BALANCES: &str = "accounts";
 
 /// A store with the keyspaces of the workload.
 pub(super) struct Store {
@@ -39,14 +43,16 @@ macro_rules! add_edits {
                     .delete_range(keyspace, key(&prefix, slots.start)..key(&prefix, slots.end))?,
             }
         }
-        $target.put(&$store.heads, head_key($writer), ($number + 1).to_string())?;
+        if $write.call != Call::Single {
+            $target.put(&$store.heads, head_key($writer), ($number + 1).to_string())?;
+        }
     }};
 }
 
 impl Store {
     pub(super) fn new(db: Db, workload: Workload) -> Result<Store> {
-        let heads = db.keyspace("heads")?;
-        let accounts = db.keyspace("accounts")?;
+        let heads = db.keyspace(HEADS)?;
+        let accounts = db.keyspace(BALANCES)?;
         let data = DATA.iter().map(|name| db.keyspace(name)).collect::<strandline::Result<_>>()?;
         Ok(Store { db, workload, heads, accounts, data })
     }
@@ -75,9 +81,8 @@ impl Store {
         match write.call {
             Call::Single => self.write_single(writer, write)?,
             Call::Batch => {
-                let mut batch = self.db.batch();
+                let mut batch = self.batch(writer, number, write)?;
                 batch.set_durability(durability);
-                add_edits!(batch, self, writer, write, number);
                 batch.commit()?;
             }
             Call::Transaction => self.db.transact(|tx| -> Result {
@@ -94,6 +99,13 @@ impl Store {
         }
 
         Ok(())
+    }
+
+    /// Returns `write`, which has this number, as a batch. It changes no account.
+    pub(super) fn batch(&self, writer: &Writer, number: u64, write: &Write) -> Result<Batch> {
+        let mut batch = self.db.batch();
+        add_edits!(batch, self, writer, write, number);
+        Ok(batch)
     }
 
     fn write_single(&self, writer: &Writer, write: &Write) -> strandline::Result<()> {
@@ -154,7 +166,7 @@ fn head_key(writer: &Writer) -> String {
 }
 
 /// Decodes a head or a balance, which is 0 if it does not exist.
-fn number_in<T: std::str::FromStr + Default>(value: Option<Value>) -> Result<T> {
+pub(super) fn number_in<T: std::str::FromStr + Default>(value: Option<Value>) -> Result<T> {
     let Some(value) = value else { return Ok(T::default()) };
     let number = str::from_utf8(&value).ok().and_then(|text| text.parse().ok());
     number.ok_or_else(|| Stop::wrong("a key that should hold a number has another value".into()))
@@ -175,13 +187,18 @@ pub(super) struct View<'a> {
 }
 
 impl View<'_> {
+    /// Returns the number of a writer's writes up to the last one that was not a single write.
+    pub(super) fn head(&self, writer: &Writer) -> Result<u64> {
+        number_in(self.snapshot.get(&self.store.heads, head_key(writer))?)
+    }
+
     /// Returns how many writes of a writer the store has.
     ///
     /// The head gives a lower bound, and the single writes after it are found in their block. If
     /// several counts fit, such as after the deletion of a missing key, this is the highest. If
     /// none fits, it is the highest that the head allows, and a check of that block then fails.
     pub(super) fn count(&self, writer: &Writer) -> Result<u64> {
-        let head: u64 = number_in(self.snapshot.get(&self.store.heads, head_key(writer))?)?;
+        let head = self.head(writer)?;
         let Some(last) = head.checked_sub(1) else { return Ok(0) };
         let block = writer.block_of(last);
         let found = self.read(writer, block, Access::Forward)?;

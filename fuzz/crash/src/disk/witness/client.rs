@@ -87,7 +87,7 @@ impl Client {
         replaces: bool,
         ledger: Arc<Mutex<Ledger>>,
     ) -> Result<Reporter> {
-        self.tell(&Request::Begin { run, replaces })?;
+        self.tell(&Request::Begin { run: Box::new(run), replaces })?;
 
         let shared = Arc::new(Shared::default());
         let state = Arc::clone(&shared);

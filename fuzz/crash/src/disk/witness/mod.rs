@@ -39,7 +39,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 #[derive(Debug, Serialize, Deserialize)]
 enum Request {
     Begin {
-        run: Run,
+        run: Box<Run>,
         /// Whether the user has asked to replace a record that was never verified.
         replaces: bool,
     },

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::disk::directory::FileSystem;
+use crate::disk::life::Replicas;
 use crate::disk::report::{Ages, beyond};
 use crate::disk::workload::{Counts, Workload};
 
@@ -37,6 +38,7 @@ pub(in crate::disk) struct Run {
     /// Changes when the machine restarts. It is `None` if the system does not have one.
     pub boot_id: Option<String>,
     pub workload: Workload,
+    pub replicas: Option<Replicas>,
 }
 
 pub(in crate::disk) fn boot_id() -> Option<String> {
@@ -83,6 +85,7 @@ impl Record {
             file_system: FileSystem::of(root),
             boot_id: None,
             workload: Workload::new(1, 0),
+            replicas: None,
         })
     }
 

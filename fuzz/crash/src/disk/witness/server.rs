@@ -118,7 +118,7 @@ impl Witness {
             Request::Verified(id) => self.set_verified(id),
             Request::Begin { run, replaces } => {
                 let id = run.id;
-                match self.begin(run, replaces, address) {
+                match self.begin(*run, replaces, address) {
                     Reply::Recorded => self.follow(id, &mut connection),
                     refusal => refusal,
                 }
