@@ -59,6 +59,9 @@ pub struct Statistics {
     pub syncs: u64,
     /// The time that they took in total. It comes from a histogram, and can be a quarter too high.
     pub sync_time: Duration,
+    /// That histogram, in microseconds, for the project's benchmark.
+    #[doc(hidden)]
+    pub sync_micros: strandline_wal::Histogram,
     /// The bytes written to the WAL, including padding.
     pub wal_written_bytes: u64,
     /// The zeros written to new WAL segments. They stop once flushes let the WAL reuse its
@@ -138,6 +141,7 @@ impl Statistics {
             cache_bytes: tree.block_cache_bytes,
             syncs: wal.syncs,
             sync_time: sum_of_micros(&wal.sync_micros),
+            sync_micros: wal.sync_micros,
             wal_written_bytes: wal.device_bytes,
             wal_preallocated_bytes: wal.preallocated_bytes,
             wal_wait: wal.append_wait,
