@@ -15,7 +15,7 @@
 //! | [`report`] | table and JSON output |
 //! | [`peers`] | how each store is configured and opened |
 //! | [`workloads`] | the operations that are measured |
-//! | [`measure`] | interleaved rounds, latency histograms and disk counters |
+//! | [`measure`] | interleaved rounds and disk counters |
 //!
 //! The `benches/` directory has criterion benchmarks of Strandline's reads.
 

@@ -7,18 +7,19 @@
 //! more writes at once than the WAL would give it. The comparisons with other stores also measure
 //! the raw disk with [`RawFile`].
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use strandline_cli_common::error::Result;
 use strandline_disk::{
     Buffer, Disk, DurableWrite, File, OpenMode, RealDisk, Submitted, SyncMethod, WriteQueue,
 };
 
-use crate::measure::{self, Interval, Kind, Plan, Round, Speed};
+use crate::measure::{self, Interval, Kind, Plan, Run, Speed};
 use crate::noise;
 use crate::session::Session;
 
@@ -30,8 +31,34 @@ const GROUP_LEN: u64 = 1 << 20;
 /// Enough large writes in flight to keep a disk busy.
 const LARGE_WRITES: usize = 4;
 
+/// Returns the time of one measurement of the hardware, before a load that runs for `load_time`.
+pub(crate) fn probe_time(load_time: Duration) -> Duration {
+    Duration::from_secs(1).min(load_time / 8)
+}
+
+/// Returns the disk space of the files below `dir`, in bytes.
+///
+/// # Errors
+///
+/// If a directory cannot be read.
+pub fn allocated_bytes(dir: &Path) -> std::io::Result<u64> {
+    let mut total = 0;
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        total += match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => allocated_bytes(&entry.path())?,
+            // `stat` counts blocks of 512 bytes, whatever the file system's block size.
+            Ok(metadata) => metadata.blocks() * 512,
+            // A compaction can delete a file between the listing and this call.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
+            Err(error) => return Err(error),
+        };
+    }
+    Ok(total)
+}
+
 /// What the disk does without a store. The field names are those of the JSON.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct DiskLimit {
     /// Durable writes of 4 KiB, one at a time.
     pub serial: Speed,
@@ -67,7 +94,7 @@ impl DiskLimit {
 pub(crate) struct DiskTest {
     file: Arc<RawFile>,
     /// The rounds of `serial`, `concurrent` and `large`.
-    rounds: [Vec<Round>; DiskTest::MEASUREMENTS],
+    rounds: [Vec<Run>; DiskTest::MEASUREMENTS],
 }
 
 impl DiskTest {
@@ -80,6 +107,19 @@ impl DiskTest {
         Ok(DiskTest { file, rounds: Default::default() })
     }
 
+    /// Measures the disk before a load that will run for `load_time`.
+    pub(crate) fn before_load(
+        &mut self,
+        session: &Session,
+        load_time: Duration,
+        rounds: u32,
+    ) -> Result<DiskLimit> {
+        for _ in 0..rounds {
+            self.run(session, probe_time(load_time) / rounds)?;
+        }
+        Ok(self.limit())
+    }
+
     fn depth(&self) -> usize {
         self.file.disk.profile().depth_max
     }
@@ -88,7 +128,7 @@ impl DiskTest {
     pub(crate) fn run(&mut self, session: &Session, time: Duration) -> Result<()> {
         let depth = self.depth();
         let shapes = [(1, BLOCK_LEN), (depth, BLOCK_LEN), (depth.min(LARGE_WRITES), GROUP_LEN)];
-        let plan = Plan { time, operations_max: u64::MAX, rate: None };
+        let plan = Plan::lasting(time);
 
         for ((threads, len), rounds) in shapes.into_iter().zip(&mut self.rounds) {
             session.announce("the disk alone".into());
@@ -119,7 +159,7 @@ impl DiskTest {
             concurrent,
             depth: self.depth(),
             large,
-            timeline: Round::timeline(&self.rounds[0]),
+            timeline: Run::timeline(&self.rounds[0]),
         }
     }
 }

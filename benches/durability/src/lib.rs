@@ -1,8 +1,8 @@
 //! The durability benchmark, which is also `strandline bench`: measures this build on this machine.
 //!
 //! Without arguments it reports what durability costs, and the scaling with threads. With the flags
-//! of a [`workload`] it runs that load instead. `recovery` measures how fast a store opens after a
-//! crash.
+//! of a [`workload`] it runs that load instead. With `--replicas` or `--listen`, the store has
+//! nodes in separate processes. `recovery` measures how fast a store opens after a crash.
 //!
 //! Each run uses a new temporary directory under `--dir`. Compare only results from the same
 //! machine, directory and minute. `strandline doctor` shows what the disk can do.
@@ -11,19 +11,19 @@
 
 pub mod disk;
 mod durability;
-mod measure;
+pub mod measure;
 mod recovery;
 mod session;
 mod store;
 pub mod workload;
 
 use std::path::PathBuf;
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 
 use clap::{Args, Subcommand};
 use strandline_cli_common::error::{self, Error, Result};
 use strandline_cli_common::output::print_error;
-use strandline_cli_common::{interrupt, out, outln};
+use strandline_cli_common::{interrupt, out, outln, program, quoted};
 use strandline_disk::real::probe::PREFERENCE_ORDER;
 use strandline_disk::simulated::Random;
 use strandline_disk::{SyncMethod, durability_warning};
@@ -98,6 +98,28 @@ pub(crate) enum Target {
     /// The child process that `recovery` kills.
     #[command(hide = true)]
     RecoveryWriter(recovery::WriterArgs),
+    /// The child process that holds one replica.
+    #[cfg(feature = "replicated")]
+    #[command(hide = true)]
+    Replica,
+}
+
+/// Returns a command that runs a subcommand of this benchmark in a child process.
+fn child(subcommand: &str) -> Result<Command> {
+    let mut command = Command::new(program()?);
+    // In the binary `strandline`, the benchmark is itself a subcommand.
+    command.args(std::env::args_os().nth(1).filter(|word| word == "bench")).arg(subcommand);
+    Ok(command)
+}
+
+/// Says how to repeat this command in a build that has the feature `replicated`.
+fn without_replicas() -> String {
+    let words: Vec<_> = std::env::args_os().skip(1).map(|word| quoted(word.as_ref())).collect();
+    format!(
+        "this build has no replicas; run: cargo run --release -p durability-bench --features \
+         replicated -- {}",
+        words.join(" ")
+    )
 }
 
 /// Returns incompressible bytes, which are the same in every run.
@@ -131,6 +153,8 @@ pub fn run(args: BenchArgs) -> ExitCode {
         Some(Target::RecoveryWriter(args)) => {
             interrupt::watch().and_then(|()| Err(recovery::write_and_wait(args)))
         }
+        #[cfg(feature = "replicated")]
+        Some(Target::Replica) => Err(durability::cluster::serve_parent()),
     };
 
     // A wrong read ends the run without figures, but it is a result that a script wants to read.

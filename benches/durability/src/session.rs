@@ -3,18 +3,23 @@
 //!
 //! A run writes only below a new directory. That is removed at the end, also after an interrupt or
 //! on a full disk. After any other failure it is kept for inspection.
+//!
+//! A thread that waits for a hung disk cannot notice an interrupt. Another thread therefore ends
+//! the process if the run has not stopped by itself some time after the signal.
 
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
-use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::error::{EXIT_CANNOT, Error, Result};
 use strandline_cli_common::output::print_error;
 use strandline_cli_common::{interrupt, progress_bar, quoted, require_free_space, temp_dir};
 
 use crate::CommonArgs;
+use crate::measure::TICK;
 use crate::measure::other_load::{OtherLoad, Watcher};
 
 /// The room that a run needs apart from its data: the WAL's segments and the reserve.
@@ -25,6 +30,8 @@ const COPIES_OF_DATA: u64 = 3;
 /// spare bytes are those that it did not expect to need.
 const LEFT_FREE_MIN: u64 = 128 << 20;
 const LEFT_FREE_DIVISOR: u64 = 10;
+/// The time that an interrupted run gets to stop, and then the time to remove its directory.
+const STOP_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The data that the stores of a run are expected to hold.
 #[derive(Clone, Copy, Debug, Default)]
@@ -54,6 +61,10 @@ impl Session {
     ) -> Result<T> {
         let parent = common.dir();
         let temp = temp_dir(Some(&parent), "bench").map_err(explain_parent)?;
+        let (_running, ended) = mpsc::channel();
+        let dir = temp.path().to_owned();
+        std::thread::spawn(move || exit_if_hung(&ended, &dir));
+
         let needed = data.bytes.saturating_mul(COPIES_OF_DATA).saturating_add(OVERHEAD_BYTES);
         require_free_space(&parent, needed).map_err(|error| match (error, data.flags) {
             (Error::Refused { reason }, Some(flags)) => {
@@ -86,6 +97,19 @@ impl Session {
             temp.close().map_err(Error::path("remove", &session.dir))?;
         }
         result
+    }
+
+    /// Returns a session in the directory of a parent process, which will remove it.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn within(dir: &Path) -> Result<Session> {
+        Ok(Session {
+            dir: dir.into(),
+            free_bytes: free_bytes(dir)?,
+            free_bytes_min: LEFT_FREE_MIN,
+            bar: ProgressBar::hidden(),
+            watcher: RefCell::new(Watcher::new(dir)),
+            is_kept: Cell::new(false),
+        })
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -144,7 +168,7 @@ impl Session {
     /// Turns corruption into a bad result, and a full disk into a refusal, because keeping the
     /// directory would leave the disk full. After an interrupt, which also reaches a child process,
     /// any failure other than a bad result is taken to be its consequence.
-    fn classify(&self, error: Error) -> Error {
+    pub(crate) fn classify(&self, error: Error) -> Error {
         let error = match error {
             Error::Log(error) => Error::Library(error.into()),
             Error::Store(error) => Error::Library(error.into()),
@@ -158,12 +182,39 @@ impl Session {
                 let advice = "free some space or choose another directory";
                 Error::Refused { reason: format!("the run was stopped: {cause}; {advice}") }
             }
+            Error::Library(strandline::Error::InvalidArgument(reason)) => Error::Usage { reason },
             Error::Wrong { .. } => error,
             // A child does not tell why it has failed, so look whether the disk is full.
             Error::EarlyExit { .. } => self.check().err().unwrap_or(error),
             error => interrupt::check().err().unwrap_or(error),
         }
     }
+}
+
+/// Ends the process if the run has not `ended` soon after an interrupt.
+fn exit_if_hung(ended: &Receiver<()>, dir: &Path) {
+    let outlasts = |time| ended.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
+    while interrupt::check().is_ok() {
+        if !outlasts(TICK) {
+            return;
+        }
+    }
+    if !outlasts(STOP_TIME_MAX) {
+        return;
+    }
+
+    // Removing the files can hang too.
+    let (sender, removal) = mpsc::channel();
+    let doomed = dir.to_owned();
+    std::thread::spawn(move || sender.send(std::fs::remove_dir_all(doomed).is_ok()));
+    let files = match removal.recv_timeout(STOP_TIME_MAX) {
+        Ok(true) => "all temporary files were removed".into(),
+        _ => format!("once the disk responds, run: rm -r {}", quoted(dir)),
+    };
+    print_error(format_args!(
+        "strandline bench: interrupted; the run did not stop, so its disk may hang; {files}"
+    ));
+    std::process::exit(EXIT_CANNOT.into());
 }
 
 /// Explains why no directory can be created. The usual advice, to change the owner, is meant for
@@ -235,5 +286,31 @@ mod tests {
         };
         let error = session.classify(Error::EarlyExit { output: String::new() });
         assert!(!needs_inspection(&error) && error.to_string().contains("free some"), "{error}");
+    }
+
+    /// Regression: Ctrl-C did nothing while the disk hung.
+    #[test]
+    #[ignore = "slow"]
+    fn an_interrupt_ends_a_run_that_hangs() {
+        const PARENT: &str = "STRANDLINE_TEST_HUNG_RUN";
+        if let Some(parent) = std::env::var_os(PARENT) {
+            interrupt::watch().unwrap();
+            let hang = |_: &Session| -> Result<()> {
+                let kill = format!("kill -INT {}", std::process::id());
+                std::process::Command::new("sh").args(["-c", &kill]).status().unwrap();
+                loop {
+                    std::thread::park();
+                }
+            };
+            Session::run(&CommonArgs::in_dir(parent.as_ref()), Data::default(), hang).unwrap();
+        }
+
+        let parent = tempfile::tempdir().unwrap();
+        let mut command = std::process::Command::new(std::env::current_exe().unwrap());
+        command.args(["an_interrupt_ends_a_run_that_hangs", "--ignored"]);
+        let output = command.env(PARENT, parent.path()).output().unwrap();
+        assert_eq!(output.status.code(), Some(EXIT_CANNOT.into()), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("did not stop"), "{output:?}");
+        assert_eq!(parent.path().read_dir().unwrap().count(), 0);
     }
 }

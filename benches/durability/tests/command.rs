@@ -20,6 +20,36 @@ fn measures_each_level_of_this_build_and_a_recovery() {
     assert_eq!(results["recovery"]["lost"], 0);
 }
 
+#[test]
+#[ignore = "slow"]
+fn the_options_of_the_store_show_in_its_writes_and_its_space() {
+    let run = |compression| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_durability-bench"));
+        command
+            .args("--rate 100 --keys 4000 --value-bytes 500 --compressible-percent 80".split(' '));
+        command.args("--memory-mib 64 --seconds 1 --rounds 1 --json --compression".split(' '));
+        let output = command.arg(compression).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap()["rows"][0].take()
+    };
+
+    let [plain, compressed] = ["none", "lz4"].map(run);
+    assert!(plain["write_amplification"].as_f64().unwrap() > 1.0, "{plain}");
+    assert_eq!(plain["space"]["data_bytes"], 4000 * 516);
+    let tables = |row: &serde_json::Value| row["space"]["table_bytes"].as_u64().unwrap();
+    assert!(tables(&plain) > 2 * tables(&compressed), "{plain} {compressed}");
+}
+
+#[cfg(not(feature = "replicated"))]
+#[test]
+fn a_build_without_replicas_names_the_command_that_has_them() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_durability-bench"));
+    let refused = command.args(["--replicas", "3"]).output().unwrap();
+    let advice = "cargo run --release -p durability-bench --features replicated -- --replicas 3";
+    assert_eq!(refused.status.code(), Some(2));
+    assert!(String::from_utf8_lossy(&refused.stderr).contains(advice), "{refused:?}");
+}
+
 /// The benchmark fails if a run replays more entries than it reports.
 #[test]
 fn each_recovery_replays_only_its_own_entries() {

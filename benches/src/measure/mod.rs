@@ -1,4 +1,6 @@
-//! Measurement on a noisy machine: interleaved rounds, a disk probe, and counters.
+//! Comparison on a noisy machine: interleaved rounds, a disk probe, and counters.
+//!
+//! The threads of a load and their latencies are those of [`durability_bench::measure`].
 
 pub mod device;
 pub(crate) mod process;

@@ -10,10 +10,11 @@
 //! dropped.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use durability_bench::disk::{RawFile, RawWriter};
+use durability_bench::measure::{self, Kind, Plan};
 use tempfile::TempDir;
 
 use crate::random::Random;
@@ -21,7 +22,7 @@ use crate::random::Random;
 /// A round is dropped if its probe is this many times slower or faster than the median.
 const PROBE_FACTOR_MAX: u32 = 3;
 /// The number of writes in one probe, which takes about 10 ms on a fast disk.
-const PROBE_WRITES: usize = 100;
+const PROBE_WRITES: u64 = 100;
 const PROBE_FILE_LEN: u64 = 1 << 20;
 
 /// The quantiles of [`Turn::latency_us`].
@@ -169,21 +170,6 @@ impl<T> Rounds<T> {
     }
 }
 
-/// Returns the median.
-///
-/// # Panics
-///
-/// Panics if `values` is empty.
-pub fn median(mut values: Vec<f64>) -> f64 {
-    assert!(!values.is_empty(), "the median of no values is undefined");
-    values.sort_unstable_by(f64::total_cmp);
-    let middle = values.len() / 2;
-    match values.len() % 2 {
-        0 => f64::midpoint(values[middle - 1], values[middle]),
-        _ => values[middle],
-    }
-}
-
 /// Measures the raw disk, to notice when other users of the machine are disturbing it.
 #[derive(Debug)]
 pub struct Probe {
@@ -205,14 +191,10 @@ impl Probe {
 
     /// Returns the median latency of a synced write of one block.
     fn measure(&mut self) -> Result<Duration> {
-        let mut times = Vec::with_capacity(PROBE_WRITES);
-        for _ in 0..PROBE_WRITES {
-            let started = Instant::now();
-            self.writer.append(b"probe")?;
-            times.push(started.elapsed());
-        }
-        times.sort_unstable();
-        Ok(times[PROBE_WRITES / 2])
+        let plan = Plan { operations_max: PROBE_WRITES, ..Plan::lasting(Duration::MAX) };
+        let write = || anyhow::Ok(self.writer.append(b"probe").map(|()| Kind::Write)?);
+        let latencies = measure::run(&plan, vec![write], || Ok(()))?.latencies(None);
+        Ok(Duration::from_nanos(latencies.value_at_quantile(0.5)))
     }
 }
 
@@ -299,11 +281,5 @@ mod tests {
             // The two alternate, so their last slices are the fifth and sixth of all.
             assert!(turns == [turn(5.0)] || turns == [turn(6.0)], "{turns:?}");
         }
-    }
-
-    #[test]
-    fn the_median_is_in_the_middle() {
-        assert_eq!(median(vec![3.0, 1.0, 2.0]).total_cmp(&2.0), std::cmp::Ordering::Equal);
-        assert_eq!(median(vec![4.0, 1.0, 2.0, 3.0]).total_cmp(&2.5), std::cmp::Ordering::Equal);
     }
 }

@@ -2,10 +2,11 @@
 //!
 //! A *turn* is one store's measurement in one round of a comparison. It may be split into *slices*
 //! that alternate with those of the other stores (see `rounds`). A workload adds up the tallies of
-//! its slices or threads, and converts the sum into a `Turn` for the report.
+//! its slices, and converts the sum into a `Turn` for the report.
 
 use std::time::Duration;
 
+use durability_bench::measure::{Kind, Run, histogram};
 use hdrhistogram::Histogram;
 
 use crate::measure::device::Counters;
@@ -32,9 +33,14 @@ impl Default for Tally {
 }
 
 impl Tally {
+    /// Returns the operations of one kind in a run, or all of them, without counters.
+    pub(crate) fn of(run: &Run, kind: Option<Kind>) -> Tally {
+        Tally { latencies: run.latencies(kind), elapsed: run.took, device: None, syncs: None }
+    }
+
     /// Adds a slice. A counter that is unknown for one slice becomes unknown for the total.
     pub(crate) fn add(&mut self, slice: &Tally) {
-        self.latencies.add(&slice.latencies).expect("all histograms have the same bounds");
+        self.latencies += &slice.latencies;
         self.elapsed += slice.elapsed;
         self.syncs = self.syncs.zip(slice.syncs).map(|(all, more)| all + more);
         self.device = self.device.zip(slice.device).map(|(all, more)| Counters {
@@ -62,15 +68,6 @@ impl Tally {
             ..Turn::default()
         }
     }
-}
-
-/// Longer latencies are recorded as this value, in nanoseconds.
-pub(crate) const LATENCY_MAX_NS: u64 = 60_000_000_000;
-
-/// Creates a histogram of latencies in nanoseconds.
-pub(crate) fn histogram() -> Histogram<u64> {
-    // The precision is two significant digits.
-    Histogram::new_with_bounds(1, LATENCY_MAX_NS, 2).expect("the bounds are in order")
 }
 
 /// Converts a count to floating point, rounding above 2^53.

@@ -69,11 +69,6 @@ pub(crate) fn await_idle(quiet: Duration, limit: Duration) -> Result<Option<Dura
     Ok(Some(busy))
 }
 
-/// Returns the bytes that the disk has read for the calling thread.
-pub(crate) fn bytes_read_by_thread() -> Result<u64> {
-    counter("/proc/thread-self/io", "read_bytes")
-}
-
 /// Returns the most memory that the process has had resident, in bytes.
 pub(crate) fn peak_memory() -> Result<u64> {
     // The kernel reports KiB.

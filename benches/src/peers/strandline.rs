@@ -184,8 +184,11 @@ impl OrderedMap for Map {
         Ok(())
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<usize>> {
-        Ok(self.0.get(key)?.map(|value| value.len()))
+    fn read(&self, key: &[u8], visit: Visitor<'_>) -> Result<()> {
+        if let Some(value) = self.0.get(key)? {
+            visit(key, &value);
+        }
+        Ok(())
     }
 
     fn multi_get(&self, keys: &[Key]) -> Result<usize> {

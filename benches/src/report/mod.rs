@@ -5,9 +5,10 @@
 //! Figures are medians over the rounds. A ratio is Strandline's figure divided by the peer's,
 //! computed within each round. Scripts rely on the JSON field names.
 
+use durability_bench::measure::median;
 use serde::Serialize;
 
-use crate::measure::rounds::{P50, QUANTILES, Rounds, Score, Turn, median};
+use crate::measure::rounds::{P50, QUANTILES, Rounds, Score, Turn};
 
 /// A result that is printed as soon as it has been measured.
 pub trait Entry {
@@ -125,7 +126,7 @@ impl Ratios {
         Ratios {
             ratio_min: ratios.iter().copied().fold(f64::INFINITY, f64::min),
             ratio_max: ratios.iter().copied().fold(0.0, f64::max),
-            ratio_median: median(ratios),
+            ratio_median: median(&ratios),
         }
     }
 
@@ -255,12 +256,12 @@ pub const HEADING: &str = "workload                      clients peer           
                            ratio       min-max  our p50 ms peer p50 ms  our p99 ms peer p99 ms";
 
 fn median_of(turns: &[Turn], figure: fn(&Turn) -> f64) -> f64 {
-    median(turns.iter().map(figure).collect())
+    median(&turns.iter().map(figure).collect::<Vec<_>>())
 }
 
 fn median_known(turns: &[Turn], figure: impl Fn(&Turn) -> Option<f64>) -> Option<f64> {
     let known: Vec<f64> = turns.iter().filter_map(figure).collect();
-    (!known.is_empty()).then(|| median(known))
+    (!known.is_empty()).then(|| median(&known))
 }
 
 /// Returns the latency at this position of [`QUANTILES`], if the workload records it.

@@ -10,6 +10,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use durability_bench::disk::allocated_bytes;
+use durability_bench::measure::Kind;
 use serde::{Deserialize, Serialize};
 
 use super::mib;
@@ -22,9 +24,7 @@ use crate::random::Random;
 use crate::report::Entry;
 use crate::workloads::check;
 use crate::workloads::cold_reads::evict;
-use crate::workloads::embedded::{
-    self, CACHE_SIZE, Change, KEY_LEN, MapOpener, OrderedMap, allocated_bytes,
-};
+use crate::workloads::embedded::{self, CACHE_SIZE, Change, KEY_LEN, MapOpener, OrderedMap};
 
 const BATCH_PAIRS: u64 = 1000;
 /// One in this many batches is synced. The disk space is sampled after it.
@@ -214,18 +214,16 @@ impl<'a> Writer<'a> {
 fn read_cold(map: &dyn OrderedMap, dir: &Path, pairs: u64, value_len: usize) -> Result<ColdReads> {
     evict(dir)?;
     let mut random = Random::new(3);
-    let mut reads = 0;
-
-    let before = usage::bytes_read_by_thread()?;
-    let turn = embedded::measure(pairs.div_ceil(COLD_KEYS_DIVISOR), COLD_READS_TIME_MAX, |_| {
-        reads += 1;
+    let run = embedded::repeat(pairs.div_ceil(COLD_KEYS_DIVISOR), COLD_READS_TIME_MAX, |_| {
         check(map.get(&key(random.below(pairs)))? == Some(value_len), "a loaded key is missing")
     })?;
+
+    let turn = embedded::turn_of(&run);
     Ok(ColdReads {
         reads_per_s: turn.ops_per_s,
         p50_us: turn.latency_us[P50],
         p99_us: turn.p99_us,
-        bytes_per_read: (usage::bytes_read_by_thread()? - before) / reads,
+        bytes_per_read: run.fetched_bytes() / run.count(Kind::Read),
     })
 }
 
@@ -336,8 +334,8 @@ mod tests {
             Ok(())
         }
 
-        fn get(&self, _: &[u8]) -> Result<Option<usize>> {
-            Ok(None)
+        fn read(&self, _: &[u8], _: embedded::Visitor<'_>) -> Result<()> {
+            Ok(())
         }
 
         fn scan(&self, _: &[u8], _: usize, _: embedded::Visitor<'_>) -> Result<()> {

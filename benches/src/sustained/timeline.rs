@@ -4,11 +4,11 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
+use durability_bench::measure::{histogram, record};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-use crate::measure::tally::{f64_of, histogram};
-use crate::workloads::writes::record;
+use crate::measure::tally::f64_of;
 
 /// Collects latencies. A write belongs to the second in which it ended, so the seconds of a stall
 /// have no writes, and the one after them has the slow write.
@@ -60,8 +60,7 @@ impl Timeline {
         let latency = ended - began;
         record(&mut self.all, latency);
         record(&mut self.current, latency);
-        // Track the maximum separately, because a histogram rounds its values and caps them at 60
-        // s.
+        // Track the maximum separately, because a histogram rounds its values.
         self.current_max = self.current_max.max(latency);
     }
 

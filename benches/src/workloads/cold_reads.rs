@@ -7,12 +7,15 @@
 use std::path::Path;
 
 use anyhow::Result;
+use durability_bench::measure::Kind;
 
 use super::check;
-use super::embedded::{KEY_LEN, MapOpener, Settings, counted, load_pairs, measure, random_key};
+use super::embedded::{
+    KEY_LEN, MapOpener, Settings, counted, load_pairs, measure, random_key, repeat, turn_of,
+};
 use crate::measure::rounds::Turn;
 use crate::measure::tally::f64_of;
-use crate::measure::usage::{await_idle, bytes_read_by_thread};
+use crate::measure::usage::await_idle;
 use crate::random::Random;
 
 pub(crate) const WORKLOADS: &[&str] = &["cold-read", "cold-read-bytes", "cold-multi-get"];
@@ -42,14 +45,11 @@ pub(crate) fn run(opener: MapOpener, dir: &Path, settings: Settings) -> Result<V
     let mut random = Random::new(4);
     let reads = pairs / COLD_KEYS_DIVISOR;
     evict(dir)?;
-    let before = bytes_read_by_thread()?;
-    let mut count = 0;
-    let single = measure(reads, duration, |_| {
-        count += 1;
+    let single = repeat(reads, duration, |_| {
         let found = map.get(&random_key(random.below(pairs)))?;
         check(found == Some(COLD_VALUE_LEN), "a loaded key is missing")
     })?;
-    let fetched = bytes_read_by_thread()? - before;
+    let fetched = f64_of(single.fetched_bytes()) / f64_of(single.count(Kind::Read));
 
     evict(dir)?;
     let mut together = measure(reads.div_ceil(MULTI_GET_KEYS), duration, |_| {
@@ -59,7 +59,7 @@ pub(crate) fn run(opener: MapOpener, dir: &Path, settings: Settings) -> Result<V
     together.ops_per_s *= f64_of(MULTI_GET_KEYS);
 
     map.close()?;
-    Ok(vec![single, counted(f64_of(fetched) / f64_of(count) / 1024.0), together])
+    Ok(vec![turn_of(&single), counted(fetched / 1024.0), together])
 }
 
 /// Removes the files under `dir` from the page cache.

@@ -5,16 +5,18 @@
 //! Every workload starts with an empty store and checks the results of its reads. Keys have 24
 //! bytes, values have 150 incompressible bytes, and every store gets a 256 MiB cache.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
+use durability_bench::disk::allocated_bytes;
+use durability_bench::measure::{self, Kind, Plan, Run};
+pub use durability_bench::workload::Visitor;
 
-use super::writes::{self, Load, record};
+use super::writes::{self, Load};
 use super::{check, cold_reads, store_dir, sync_file_system, ycsb};
 use crate::measure::rounds::{Contestant, Score, Turn};
-use crate::measure::tally::{Tally, f64_of, histogram};
+use crate::measure::tally::{Tally, f64_of};
 use crate::random::Random;
 
 /// The size of every store's cache in bytes.
@@ -41,16 +43,21 @@ const RECLAIM_WAIT_MAX: Duration = Duration::from_secs(20);
 pub type Key = [u8; KEY_LEN];
 /// A key and its new value, or `None` to delete the key.
 pub type Change<'a> = (&'a [u8], Option<&'a [u8]>);
-/// A callback that receives a key and its value.
-pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]);
 
 /// The operations that the workloads need from a store. All of them return the store's own errors.
 pub trait OrderedMap: Sync {
     /// Applies the changes atomically. If `sync` is set, waits until they are durable.
     fn write(&self, changes: &[Change<'_>], sync: bool) -> Result<()>;
 
+    /// Visits a key and its value, if it exists.
+    fn read(&self, key: &[u8], visit: Visitor<'_>) -> Result<()>;
+
     /// Reads a value and returns its length.
-    fn get(&self, key: &[u8]) -> Result<Option<usize>>;
+    fn get(&self, key: &[u8]) -> Result<Option<usize>> {
+        let mut len = None;
+        self.read(key, &mut |_, value| len = Some(value.len()))?;
+        Ok(len)
+    }
 
     /// Reads several values and returns how many exist. The default reads one after another.
     fn multi_get(&self, keys: &[Key]) -> Result<usize> {
@@ -103,14 +110,14 @@ pub struct Scenario {
     pub threads: usize,
     /// The length of a value in bytes.
     pub value_len: usize,
-    run: Run,
+    run: Script,
 }
 
 /// Runs a scenario on a store in a directory, and returns one result for each of its workloads.
-type Run = fn(MapOpener, &Path, Settings) -> Result<Vec<Turn>>;
+type Script = fn(MapOpener, &Path, Settings) -> Result<Vec<Turn>>;
 
 impl Scenario {
-    const fn new(workloads: &'static [&'static str], run: Run) -> Self {
+    const fn new(workloads: &'static [&'static str], run: Script) -> Self {
         Self { workloads, threads: 1, value_len: VALUE_LEN, run }
     }
 }
@@ -279,7 +286,7 @@ pub fn reclaim_space(openers: &[MapOpener], parent: &Path, settings: Settings) -
 /// Writes pairs in random key order, in synced batches. The rate counts pairs, and the latency is
 /// that of a batch.
 pub(crate) fn load_pairs(map: &dyn OrderedMap, pairs: u64, value_len: usize) -> Result<Turn> {
-    let batches = pairs.div_ceil(LOAD_BATCH);
+    let batches = pairs.div_ceil(LOAD_BATCH).max(1);
     let mut random = Random::new(1);
     let mut turn = measure(batches, Duration::MAX, |batch| {
         let numbers = batch * LOAD_BATCH..pairs.min((batch + 1) * LOAD_BATCH);
@@ -294,25 +301,36 @@ pub(crate) fn load_pairs(map: &dyn OrderedMap, pairs: u64, value_len: usize) -> 
 }
 
 /// Calls `operation` with 0, 1, 2, ... until it has run `count` times or `duration` has passed.
+/// It runs at least once.
+pub(crate) fn repeat(
+    count: u64,
+    duration: Duration,
+    mut operation: impl FnMut(u64) -> Result<()> + Send,
+) -> Result<Run> {
+    let mut number = 0;
+    let worker = || {
+        number += 1;
+        operation(number - 1).map(|()| Kind::Read)
+    };
+    measure::run(
+        &Plan { operations_max: count, ..Plan::lasting(duration) },
+        vec![worker],
+        || Ok(()),
+    )
+}
+
+/// Like [`repeat`], and returns the rate and the latencies.
 pub(crate) fn measure(
     count: u64,
     duration: Duration,
-    mut operation: impl FnMut(u64) -> Result<()>,
+    operation: impl FnMut(u64) -> Result<()> + Send,
 ) -> Result<Turn> {
-    let mut latencies = histogram();
-    let start = Instant::now();
-    let mut previous = start;
-    for number in 0..count {
-        operation(number)?;
-        let now = Instant::now();
-        record(&mut latencies, now - previous);
-        previous = now;
-        if now - start >= duration {
-            break;
-        }
-    }
-    let tally = Tally { latencies, elapsed: previous - start, device: None, syncs: None };
-    Ok(tally.turn(VALUE_LEN, String::new()))
+    Ok(turn_of(&repeat(count, duration, operation)?))
+}
+
+/// Returns the rate and the latencies of a run.
+pub(crate) fn turn_of(run: &Run) -> Turn {
+    Tally::of(run, None).turn(VALUE_LEN, String::new())
 }
 
 fn count_pairs(map: &dyn OrderedMap, from: &[u8], limit: usize) -> Result<usize> {
@@ -346,22 +364,6 @@ pub(crate) fn counted(amount: f64) -> Turn {
     Turn { counted: Some(amount), ..Turn::default() }
 }
 
-pub(crate) fn allocated_bytes(dir: &Path) -> std::io::Result<u64> {
-    let mut total = 0;
-    for entry in std::fs::read_dir(dir)? {
-        let entry = entry?;
-        total += match entry.metadata() {
-            Ok(metadata) if metadata.is_dir() => allocated_bytes(&entry.path())?,
-            // `stat` counts blocks of 512 bytes, whatever the file system's block size.
-            Ok(metadata) => metadata.blocks() * 512,
-            // A compaction can delete a file between the listing and this call.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
-            Err(error) => return Err(error),
-        };
-    }
-    Ok(total)
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -393,8 +395,11 @@ mod tests {
             Ok(())
         }
 
-        fn get(&self, key: &[u8]) -> Result<Option<usize>> {
-            Ok(self.pairs.lock().unwrap().get(key).map(Vec::len))
+        fn read(&self, key: &[u8], visit: Visitor<'_>) -> Result<()> {
+            if let Some(value) = self.pairs.lock().unwrap().get(key) {
+                visit(key, value);
+            }
+            Ok(())
         }
 
         fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<()> {

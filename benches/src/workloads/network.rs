@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use durability_bench::measure::{histogram, record};
 use hdrhistogram::Histogram;
 use rustix::time::{self, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 use tokio::io::AsyncReadExt;
@@ -19,8 +20,8 @@ use tokio::net::TcpStream;
 use tokio::net::unix::pipe::Receiver;
 use tokio::task::{JoinSet, LocalSet};
 
-use super::writes::{Load, Shape, WARM_UP_DIVISOR, record};
-use crate::measure::tally::{Tally, histogram};
+use super::writes::{Load, Shape, WARM_UP_DIVISOR};
+use crate::measure::tally::Tally;
 
 /// The time by which a run may exceed its duration before it is considered stuck.
 const OVERRUN_MAX: Duration = Duration::from_secs(20);

@@ -5,23 +5,20 @@
 //! measurement in one round. It may be split into *slices* that alternate with those of the other
 //! stores (see `measure::rounds`).
 //!
-//! Before a turn, the file system is synced and the threads warm up. Each thread records its
-//! latencies in its own histogram. A latency is the time between two consecutive acknowledgements
-//! of one thread. Only the load generator for servers can also keep a fixed rate.
+//! Before a turn, the file system is synced and the threads warm up. Only the load generator for
+//! servers can also keep a fixed rate.
 
 use std::path::{Path, PathBuf};
-use std::sync::Barrier;
-use std::sync::atomic::{AtomicU8, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
-use hdrhistogram::Histogram;
+use durability_bench::measure::{self, Kind, Plan};
 use tempfile::TempDir;
 
 use super::{store_dir, sync_file_system};
 use crate::measure::device::Counters;
 use crate::measure::rounds::{Contestant, Turn};
-use crate::measure::tally::{LATENCY_MAX_NS, Tally, histogram};
+use crate::measure::tally::Tally;
 use crate::random::Random;
 
 /// The length of a key in bytes.
@@ -35,11 +32,6 @@ const NOISE_LEN_MIN: usize = 64 << 10;
 pub(crate) const WARM_UP_DIVISOR: u32 = 5;
 /// The approximate length of a slice. It covers hundreds of writes even on a slow disk.
 const SLICE: Duration = Duration::from_millis(100);
-
-// The phases of a slice, which the measuring thread announces to the writers.
-const WARMING_UP: u8 = 0;
-const COUNTING: u8 = 1;
-const OVER: u8 = 2;
 
 /// An open store.
 pub trait Store: Sync {
@@ -71,7 +63,7 @@ pub trait Store: Sync {
 
 /// One thread's function that writes a pair and waits until it is durable. A log ignores the key.
 /// It fails if the write was rejected or its outcome is unknown.
-pub type Writer<'a> = Box<dyn FnMut(&[u8], &[u8]) -> Result<()> + 'a>;
+pub type Writer<'a> = Box<dyn FnMut(&[u8], &[u8]) -> Result<()> + Send + 'a>;
 
 /// A named way to open a [`Store`].
 #[derive(Clone, Copy, Debug)]
@@ -201,81 +193,28 @@ fn drive(store: &dyn Store, shape: Shape, slice: u64, dir: &Path) -> Result<Tall
     if let Some(tally) = store.own_load(shape, slice) {
         return tally;
     }
-    let phase = AtomicU8::new(WARMING_UP);
-    let start = Barrier::new(shape.threads + 1);
-    let (results, elapsed, device, syncs) = std::thread::scope(|scope| {
-        let (phase, start) = (&phase, &start);
-        let load = |number: usize| {
-            let number = u64::try_from(number).expect("few threads");
-            Load::new((slice << 32) + number, shape.value_len)
-        };
-        let ended = |result| (result, Instant::now());
-        let threads: Vec<_> = (0..shape.threads)
-            .map(|thread| {
-                let load = load(thread);
-                scope.spawn(move || ended(run_thread(store, thread, load, phase, start)))
-            })
-            .collect();
-        start.wait();
-        std::thread::sleep(shape.duration / WARM_UP_DIVISOR);
-        let before = (Counters::of(dir), store.syncs());
-        let started = Instant::now();
-        phase.store(COUNTING, Ordering::Relaxed);
-        std::thread::sleep(shape.duration);
-        phase.store(OVER, Ordering::Relaxed);
-        let (results, ends): (Vec<_>, Vec<_>) =
-            threads.into_iter().map(|thread| thread.join().expect("no store panics")).unzip();
-        let elapsed = ends.into_iter().max().map_or(shape.duration, |end| end - started);
-        let device = Counters::of(dir).zip(before.0).map(|(after, before)| after.since(before));
-        let syncs = store.syncs().zip(before.1).map(|(after, before)| after - before);
-        (results, elapsed, device, syncs)
-    });
-    let mut latencies = histogram();
-    for result in results {
-        latencies.add(result?).expect("all histograms have the same bounds");
-    }
-    Ok(Tally { latencies, elapsed, device, syncs })
-}
 
-/// Writes until the slice is over and returns the latencies.
-fn run_thread(
-    store: &dyn Store,
-    thread: usize,
-    mut load: Load,
-    phase: &AtomicU8,
-    start: &Barrier,
-) -> Result<Histogram<u64>> {
-    let mut latencies = histogram();
-    let writer = store.writer(thread);
-    // Reach the barrier even after an error, or the other threads would wait forever.
-    start.wait();
-    let mut write = writer?;
-    let mut before = Instant::now();
-    loop {
-        let (key, value) = load.next_pair();
-        write(&key, value)?;
-        let now = Instant::now();
-        if !record_unless_warming_up(&mut latencies, phase, now - before) {
-            return Ok(latencies);
-        }
-        before = now;
-    }
-}
+    let worker = |thread: usize| {
+        let mut write = store.writer(thread)?;
+        let mut load = Load::new((slice << 32) + thread as u64, shape.value_len);
+        Ok(move || {
+            let (key, value) = load.next_pair();
+            write(&key, value).map(|()| Kind::Write)
+        })
+    };
+    let mut workers = (0..shape.threads).map(worker).collect::<Result<Vec<_>>>()?;
+    let mut run =
+        |time| measure::run(&Plan::lasting(time), workers.iter_mut().collect(), || Ok(()));
 
-/// Records a latency, except during the warm-up. Returns false when the slice is over.
-///
-/// The write in progress at the end is recorded too. Otherwise, the longer a stall, the more likely
-/// it would be missed.
-fn record_unless_warming_up(
-    latencies: &mut Histogram<u64>,
-    phase: &AtomicU8,
-    took: Duration,
-) -> bool {
-    let phase = phase.load(Ordering::Relaxed);
-    if phase != WARMING_UP {
-        record(latencies, took);
-    }
-    phase != OVER
+    run(shape.duration / WARM_UP_DIVISOR)?;
+    let device_before = Counters::of(dir);
+    let syncs_before = store.syncs();
+    let measured = run(shape.duration)?;
+    Ok(Tally {
+        device: Counters::of(dir).zip(device_before).map(|(after, before)| after.since(before)),
+        syncs: store.syncs().zip(syncs_before).map(|(after, before)| after - before),
+        ..Tally::of(&measured, None)
+    })
 }
 
 /// A seeded source of keys and values.
@@ -311,15 +250,9 @@ pub fn key(number: u64) -> [u8; KEY_LEN] {
     key
 }
 
-/// Adds one latency to a histogram.
-pub(crate) fn record(latencies: &mut Histogram<u64>, latency: Duration) {
-    let nanos = u64::try_from(latency.as_nanos()).unwrap_or(LATENCY_MAX_NS);
-    latencies.saturating_record(nanos.max(1));
-}
-
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicU64;
+    use std::sync::atomic::{AtomicU64, Ordering};
 
     use super::*;
 
@@ -347,17 +280,6 @@ mod tests {
         let written = crate::measure::tally::f64_of(store.0.load(Ordering::Relaxed));
         assert!(turn.ops_per_s * duration.as_secs_f64() <= written);
         assert!(turn.p99_us > 0.0);
-    }
-
-    /// Dropping this write would hide every stall that is longer than a slice.
-    #[test]
-    fn a_write_that_ends_after_the_deadline_is_counted() {
-        let mut latencies = histogram();
-        let mut continues = |phase| {
-            record_unless_warming_up(&mut latencies, &AtomicU8::new(phase), Duration::from_secs(1))
-        };
-        assert_eq!([WARMING_UP, COUNTING, OVER].map(&mut continues), [true, true, false]);
-        assert_eq!(latencies.len(), 2);
     }
 
     #[test]

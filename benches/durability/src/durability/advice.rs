@@ -15,6 +15,7 @@ use crate::explain_warning;
 use crate::measure::other_load::{BUSY_SHARE, OtherLoad};
 use crate::store::Row;
 use crate::store::limit::Limit;
+use crate::store::syncs::{FREEZE_MICROS, Syncs};
 use crate::workload::{Level, Workload};
 
 /// No device is known to store a block durably in less time than this, in microseconds.
@@ -23,6 +24,11 @@ const SYNC_MICROS_MIN: f64 = 8.0;
 const SYNC_P99_MICROS_MAX: f64 = 10_000.0;
 /// Fewer syncs have no 99th percentile.
 const SYNCS_MIN: u64 = 100;
+/// A disk freezes if that takes this share of the time. A single freeze must also last a second.
+const FROZEN_SHARE_MAX: f64 = 0.01;
+const SINGLE_FREEZE_MICROS_MAX: f64 = 1e6;
+/// A store whose operations wait for longer has not kept up with a fixed rate.
+const BEHIND_MICROS_MAX: f64 = 1e6;
 /// A batch saves the fixed cost of a write, which matters only for writes below this size.
 const SMALL_WRITE_BYTES: u64 = 2 << 10;
 /// A sync of writes from this size mostly waits for their transfer, which more threads only share.
@@ -41,35 +47,93 @@ pub(super) struct Verdict {
 }
 
 impl Verdict {
-    pub(super) fn of(machine: &Machine, disk: &DiskLimit, other_load: &OtherLoad) -> Verdict {
-        let syncs = &disk.serial;
-        let measured: u64 = disk.timeline.iter().map(|interval| interval.operations).sum();
+    /// Judges the syncs of the disk alone, and then those that the `load` has made.
+    pub(super) fn of(
+        machine: &Machine,
+        disk: &DiskLimit,
+        load: Option<&Syncs>,
+        other_load: &OtherLoad,
+    ) -> Verdict {
+        let alone = &disk.serial;
+        let measured = disk.timeline.iter().map(|interval| interval.operations).sum::<u64>()
+            + load.map_or(0, |load| load.count);
         let is_busy = other_load.keeps_processors_busy() || keeps_disk_busy(other_load, disk);
-
-        let p50 = duration(syncs.p50_us);
-        let p99 = duration(syncs.p99_us);
-        let limit = duration(SYNC_P99_MICROS_MAX);
-        let times = format!("a sync takes {p50}, and 99% of them take at most {p99}");
         let verdict = |suits_wal, sentence| Verdict { suits_wal, sentence };
 
         if machine.durability_warning.is_some() {
             verdict(Some(false), "This disk does not suit a WAL: its mount drops syncs.".into())
-        } else if syncs.p50_us < SYNC_MICROS_MIN {
-            let reason = format!("a sync of {p50} is too fast to be real");
+        } else if alone.p50_us < SYNC_MICROS_MIN {
+            let reason = format!("a sync of {} is too fast to be real", duration(alone.p50_us));
             verdict(Some(false), format!("This disk does not suit a WAL: {reason}."))
-        } else if syncs.p99_us <= SYNC_P99_MICROS_MAX && measured < SYNCS_MIN {
+        } else if alone.p99_us > SYNC_P99_MICROS_MAX && !load.is_some_and(is_always_slow) {
+            let is_certain = !is_busy || alone.p50_us > SYNC_P99_MICROS_MAX;
+            Verdict::too_slow(is_certain, &too_long(alone.p50_us, alone.p99_us))
+        } else if let Some(verdict) = load.and_then(|load| Verdict::against(load, is_busy)) {
+            verdict
+        } else if measured < SYNCS_MIN {
             let start = "The run was too short to tell whether this disk suits a WAL";
             verdict(None, format!("{start}: it timed only {measured} syncs, so raise --seconds."))
-        } else if syncs.p99_us <= SYNC_P99_MICROS_MAX {
-            verdict(Some(true), format!("This disk suits a WAL, if it honours syncs: {times}."))
-        } else if is_busy && syncs.p50_us <= SYNC_P99_MICROS_MAX {
-            let start = "The machine is too busy to tell whether this disk suits a WAL";
-            verdict(None, format!("{start}: {times}, which should be {limit} or less."))
         } else {
-            let start = "This disk is too slow for a WAL";
-            verdict(Some(false), format!("{start}: {times}, which should be {limit} or less."))
+            let times = times(alone.p50_us, alone.p99_us);
+            let loaded = load.map(|load| {
+                format!(" Under the load, 99% took at most {}.", duration(load.p99_us))
+            });
+            let loaded = loaded.unwrap_or_default();
+            verdict(
+                Some(true),
+                format!("This disk suits a WAL, if it honours syncs: {times}.{loaded}"),
+            )
         }
     }
+
+    /// Returns the verdict if the syncs of a load are not good enough.
+    fn against(load: &Syncs, is_busy: bool) -> Option<Verdict> {
+        let is_slow = load.p99_us > SYNC_P99_MICROS_MAX;
+        let freezes = load.frozen_share >= FROZEN_SHARE_MAX
+            && (load.freezes > 1 || load.slowest_us >= SINGLE_FREEZE_MICROS_MAX);
+        if !is_slow && !freezes {
+            return None;
+        }
+
+        let reason = if is_slow {
+            format!("under the load, {}", too_long(load.p50_us, load.p99_us))
+        } else {
+            format!(
+                "under the load, it froze for {} of the time, in syncs of {} to {}",
+                percent(load.frozen_share),
+                duration(FREEZE_MICROS),
+                duration(load.slowest_us),
+            )
+        };
+        if load.mean_bytes >= LARGE_WRITE_BYTES as f64 {
+            let start =
+                "The syncs of this load are too large to tell whether this disk suits a WAL";
+            return Some(Verdict { suits_wal: None, sentence: format!("{start}: {reason}.") });
+        }
+        Some(Verdict::too_slow(!is_busy || is_always_slow(load), &reason))
+    }
+
+    fn too_slow(is_certain: bool, reason: &str) -> Verdict {
+        let (suits_wal, start) = if is_certain {
+            (Some(false), "This disk is too slow for a WAL")
+        } else {
+            (None, "The machine is too busy to tell whether this disk suits a WAL")
+        };
+        Verdict { suits_wal, sentence: format!("{start}: {reason}.") }
+    }
+}
+
+/// Returns whether most syncs are slow although they are small, which no other load explains.
+fn is_always_slow(load: &Syncs) -> bool {
+    load.p50_us > SYNC_P99_MICROS_MAX && load.mean_bytes < LARGE_WRITE_BYTES as f64
+}
+
+fn times(p50_us: f64, p99_us: f64) -> String {
+    format!("a sync takes {}, and 99% of them take at most {}", duration(p50_us), duration(p99_us))
+}
+
+fn too_long(p50_us: f64, p99_us: f64) -> String {
+    format!("{}, which should be {} or less", times(p50_us, p99_us), duration(SYNC_P99_MICROS_MAX))
 }
 
 fn keeps_disk_busy(other_load: &OtherLoad, disk: &DiskLimit) -> bool {
@@ -108,14 +172,14 @@ fn missed_rate(row: &Row) -> Option<String> {
     if row.limit != Limit::Rate {
         return Some(format!(
             "The rate of {rate} operations per second was not reached, but only {}. The latencies \
-             mostly show a backlog, which grows with the length of a round. Lower --rate.",
+             mostly show a backlog, which grows with the length of the run. Lower --rate.",
             count(row.speed.ops_per_s),
         ));
     }
     (row.skipped > 0).then(|| {
         format!(
             "The store fell so far behind the rate of {rate} that {skipped} operations were never \
-             started. The latencies lack them, and are therefore too low."
+             started. They count with the time for which they had waited at the end."
         )
     })
 }
@@ -128,11 +192,12 @@ fn other_load_warnings(results: &Results) -> Vec<String> {
     let rows = results.measured.scaling.iter().map(|step| &step.row).chain(&results.measured.rows);
     let is_blamed = rows.into_iter().any(|row| row.limit == Limit::OtherPrograms);
     if load.keeps_processors_busy() || is_blamed {
+        let [mean, peak] = [load.share_of_processors, load.peak_share_of_processors].map(percent);
+        let peak = (peak != mean).then(|| format!(", and {peak} in the busiest second"));
         warnings.push(format!(
-            "Other programs used {} of the processors during the run, and {} in the busiest \
-             second. Run the benchmark on an idle machine.",
-            percent(load.share_of_processors),
-            percent(load.peak_share_of_processors),
+            "Other programs used {mean} of the processors during the run{}. Run the benchmark on \
+             an idle machine.",
+            peak.unwrap_or_default(),
         ));
     }
 
@@ -160,6 +225,11 @@ fn baseline_warnings(results: &Results) -> Vec<String> {
         ));
     }
 
+    if earlier.settings.store != results.settings.store {
+        let options = earlier.settings.store.describe();
+        let options = options.unwrap_or_else(|| "the default options".into());
+        warnings.push(format!("The store of the baseline had {options}."));
+    }
     if comparison.disturbed > 0 {
         warnings.push(format!(
             "Other programs have disturbed {} of the figures too much to compare them.",
@@ -180,12 +250,10 @@ pub(super) fn advice(results: &Results) -> Vec<String> {
     let processors = results.machine.processors;
     if let Some(row) = results.own_row() {
         let mut advice = vec![explain_limit(row, processors)];
-        advice.extend(row.start_delay_us.filter(|_| row.limit == Limit::Rate).map(|delay| {
-            format!(
-                "Latency counts from the intended start. It includes the wait for a thread to wake \
-                 up or become free, whose median is {}.",
-                duration(delay)
-            )
+        advice.extend(row.speed.call.map(|_| {
+            "Latency counts from the intended start, so it includes the wait for a thread to wake \
+             up or become free. The lines for the call exclude that wait."
+                .into()
         }));
         return advice;
     }
@@ -231,7 +299,7 @@ fn cost_of_durability(results: &Results) -> Option<Vec<String>> {
              processors, and have no network between them.",
             results.machine.processors,
         ),
-        None => "To measure three replicas too, build with `--features replicated`.".into(),
+        None => "To measure replicas too, build with `--features replicated`.".into(),
     };
     Some(vec![local, replicated])
 }
@@ -258,7 +326,14 @@ fn explain_limit(row: &Row, processors: usize) -> String {
     };
 
     let (cause, evidence) = match row.limit {
+        Limit::Rate if row.speed.slowest_us >= BEHIND_MICROS_MAX => {
+            let behind = duration(row.speed.slowest_us);
+            return format!(
+                "The store reaches the fixed rate on average, but fell {behind} behind."
+            );
+        }
         Limit::Rate => return "The store keeps up with the fixed rate.".into(),
+        Limit::Network => return "The limit is the network.".into(),
         Limit::Flushes => ("flushes", spend(time.throttled(), "held back for background work")),
         Limit::Compaction => {
             ("compaction", spend(time.throttled(), "held back for background work"))
@@ -310,7 +385,7 @@ fn remedy(limit: Limit, workload: &Workload) -> Option<&'static str> {
         Limit::Processors | Limit::BusyThreads | Limit::Contention | Limit::SerialPart => {
             has_small_writes.then_some("Larger batches")
         }
-        Limit::Rate | Limit::Flushes | Limit::Compaction => None,
+        Limit::Rate | Limit::Flushes | Limit::Compaction | Limit::Network => None,
     }
 }
 
@@ -348,7 +423,7 @@ mod tests {
             let durability_warning = drops_syncs.then(String::new);
             let machine = Machine { durability_warning, ..Machine::default() };
             let load = OtherLoad { share_of_processors: other_share, ..OtherLoad::default() };
-            let verdict = Verdict::of(&machine, &disk(p50_us, p99_us, 1000), &load);
+            let verdict = Verdict::of(&machine, &disk(p50_us, p99_us, 1000), None, &load);
             assert_eq!(verdict.suits_wal, expected, "{}", verdict.sentence);
         }
     }
@@ -357,10 +432,13 @@ mod tests {
     fn few_syncs_or_a_disk_that_others_use_give_no_verdict() {
         let machine = Machine::default();
         let idle = OtherLoad::default();
-        assert_eq!(Verdict::of(&machine, &disk(5000.0, 6000.0, 25), &idle).suits_wal, None);
+        assert_eq!(Verdict::of(&machine, &disk(5000.0, 6000.0, 25), None, &idle).suits_wal, None);
 
         let shared = OtherLoad { disk_bytes_per_s: 50e6, ..idle };
-        assert_eq!(Verdict::of(&machine, &disk(1000.0, 30_000.0, 500), &shared).suits_wal, None);
+        assert_eq!(
+            Verdict::of(&machine, &disk(1000.0, 30_000.0, 500), None, &shared).suits_wal,
+            None
+        );
     }
 
     /// Regression: a durable write took 155 us, although the disk "needed" 3.9 ms for it.
@@ -368,5 +446,35 @@ mod tests {
     fn a_write_that_is_faster_than_the_disk_is_explained() {
         assert!(compare_with_disk(155.0, 3900.0).contains("varies"));
         assert!(!compare_with_disk(155.0, 100.0).contains("varies"));
+    }
+
+    /// Regression: a disk "suited a WAL" beside a load with a median of 31 ms.
+    #[test]
+    fn a_disk_that_slows_down_or_freezes_under_the_load_does_not_suit() {
+        let fast = Syncs {
+            count: 5000,
+            mean_bytes: 4096.0,
+            p50_us: 150.0,
+            p99_us: 400.0,
+            ..Syncs::default()
+        };
+        let slow = Syncs { p50_us: 30e3, p99_us: 31e3, ..fast };
+        let hiccup = Syncs { slowest_us: 200e3, freezes: 1, frozen_share: 0.02, ..fast };
+
+        for (load, other_share, expected) in [
+            (fast, 0.0, Some(true)),
+            (slow, 0.0, Some(false)),
+            (slow, 0.9, Some(false)),
+            (Syncs { mean_bytes: 1e6, ..slow }, 0.0, None),
+            (hiccup, 0.0, Some(true)),
+            (Syncs { freezes: 5, ..hiccup }, 0.0, Some(false)),
+            (Syncs { freezes: 5, ..hiccup }, 0.9, None),
+            (Syncs { slowest_us: 3e6, ..hiccup }, 0.0, Some(false)),
+        ] {
+            let others = OtherLoad { share_of_processors: other_share, ..OtherLoad::default() };
+            let verdict =
+                Verdict::of(&Machine::default(), &disk(138.0, 400.0, 1000), Some(&load), &others);
+            assert_eq!(verdict.suits_wal, expected, "{}", verdict.sentence);
+        }
     }
 }

@@ -92,6 +92,10 @@ impl Baseline {
                 "has measured a different load: {difference}; give both runs the same flags"
             )));
         }
+        if baseline.settings.nodes != settings.nodes {
+            let problem = "has measured another number of nodes; give both runs the same flags";
+            return Err(refusal(problem.into()));
+        }
         if baseline.settings.rounds.min(settings.rounds) < ROUNDS_MIN {
             return Err(refusal(format!(
                 "cannot be compared, because one round does not show the noise; give both runs \

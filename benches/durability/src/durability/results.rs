@@ -5,11 +5,13 @@ use serde::{Deserialize, Serialize};
 
 use super::advice::{self, Verdict};
 use super::baseline::{Baseline, Comparison, Figure};
-use super::text;
+use super::flags::StoreArgs;
+use super::text::{self, Table};
 use crate::disk::DiskLimit;
 use crate::measure::Speed;
 use crate::measure::other_load::OtherLoad;
 use crate::store::Row;
+use crate::store::syncs::Syncs;
 use crate::workload::{Preset, Workload};
 
 /// The names of the figures of a workload.
@@ -30,9 +32,21 @@ pub(super) struct Results {
     /// What a later run compares itself with.
     pub figures: Vec<Figure>,
     pub baseline: Option<Comparison>,
+    /// The figures of the nodes, if they ran in separate processes.
+    pub cluster: Option<serde_json::Value>,
+    #[serde(skip)]
+    pub appendix: Appendix,
 }
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+/// The figures of `Results::cluster`, formatted for the terminal and the HTML page.
+#[derive(Debug, Default)]
+pub(super) struct Appendix {
+    pub facts: Vec<(&'static str, String)>,
+    pub tables: Vec<Table>,
+    pub html: String,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Machine {
     pub version: String,
     pub is_debug_build: bool,
@@ -50,16 +64,28 @@ pub(super) struct Settings {
     pub workload: Option<Workload>,
     pub seconds: u64,
     pub rounds: u32,
+    #[serde(default)]
+    pub store: StoreArgs,
+    /// The number of nodes, if they run in separate processes.
+    pub nodes: Option<usize>,
 }
 
 #[derive(Debug, Serialize)]
 pub(super) struct Measured {
     pub disk: DiskLimit,
+    /// The syncs of the workload, or of the survey's small synced puts.
+    pub syncs: Option<Syncs>,
     /// The survey's puts at each level, or the one workload.
     pub rows: Vec<Row>,
     /// These two are measured only in the survey.
     pub scaling: Vec<Step>,
     pub recovery: Option<Recovery>,
+}
+
+impl Measured {
+    pub(super) fn of_workload(disk: DiskLimit, row: Row) -> Measured {
+        Measured { disk, syncs: row.syncs, rows: vec![row], scaling: Vec::new(), recovery: None }
+    }
 }
 
 /// One preset with one number of threads.
@@ -94,7 +120,7 @@ impl Results {
     ) -> Results {
         let figures = figures(&settings, &measured);
         let mut results = Results {
-            verdict: Verdict::of(&machine, &measured.disk, &other_load),
+            verdict: Verdict::of(&machine, &measured.disk, measured.syncs.as_ref(), &other_load),
             baseline: baseline.map(|baseline| baseline.compare(&figures)),
             machine,
             settings,
@@ -103,6 +129,8 @@ impl Results {
             warnings: Vec::new(),
             advice: Vec::new(),
             figures,
+            cluster: None,
+            appendix: Appendix::default(),
         };
         results.warnings = advice::warnings(&results);
         results.advice = advice::advice(&results);

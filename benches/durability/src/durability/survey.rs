@@ -15,6 +15,7 @@ use super::results::{Measured, Recovery, Step};
 use super::{Bench, text};
 use crate::disk::{DiskLimit, DiskTest};
 use crate::recovery::{self, RecoveryArgs};
+use crate::store::syncs::SyncLog;
 use crate::store::{Load, Row, Store};
 use crate::workload::{Level, Preset, Workload};
 
@@ -67,7 +68,7 @@ pub(super) fn measure(bench: &mut Bench) -> Result<Measured> {
             if *work == Preset::Reads {
                 for load in loads {
                     session.announce(format!("reads, {}", text::threads(load.workload().threads)));
-                    load.run(&filled, step_time, u64::MAX)?;
+                    load.run(&filled, step_time, 1, u64::MAX)?;
                 }
             } else {
                 let is_shared = *work == Preset::SyncedPuts;
@@ -79,8 +80,17 @@ pub(super) fn measure(bench: &mut Bench) -> Result<Measured> {
     }
     filled.remove()?;
 
+    // The other loads have large syncs, or replicas that compete for the disk.
+    let mut syncs = SyncLog::default();
+    for load in rows.iter().chain(steps.iter().flat_map(|(_, loads)| loads)) {
+        if (load.workload().level, load.workload().value_bytes) == (Level::Disk, SMALL_VALUE) {
+            syncs.merge(load.syncs());
+        }
+    }
+
     let disk = bench.disk.limit();
     Ok(Measured {
+        syncs: syncs.summary(),
         rows: rows.iter().map(|load| Row::of(load, &disk, bench.processors, None)).collect(),
         scaling: conclude_steps(&steps, &disk, bench.processors),
         recovery: Some(measure_recovery(bench)?),
@@ -123,7 +133,7 @@ fn run_on_new_store(bench: &Bench, loads: &mut [Load], time: Duration) -> Result
     store.grow_wal()?;
     for load in loads {
         bench.session.announce(text::row_name(load.workload()));
-        load.run(&store, time, written_max)?;
+        load.run(&store, time, 1, written_max)?;
     }
     store.remove()
 }

@@ -11,14 +11,14 @@ use super::baseline::{Change, Comparison};
 use super::results::{Machine, P50, P99, Recovery, Results, Step, THROUGHPUT};
 use crate::disk::DiskLimit;
 use crate::measure::{Speed, median};
-use crate::store::Row;
-use crate::workload::{Distribution, Preset, ReadKind, Workload, WriteKind};
+use crate::store::{Row, Space};
+use crate::workload::{Distribution, Level, Preset, ReadKind, Workload, WriteKind};
 
 /// The width at which sentences are wrapped.
 const LINE_LEN: usize = 96;
 
 /// The cells of a table, starting with its header.
-type Table = Vec<Vec<String>>;
+pub(super) type Table = Vec<Vec<String>>;
 
 /// Returns the output for a terminal.
 pub(super) fn summary(results: &Results) -> String {
@@ -29,7 +29,9 @@ pub(super) fn summary(results: &Results) -> String {
         Some(row) => vec![workload_table(results, row)],
         None => vec![table(results), scaling_table(results)],
     };
-    text.extend(tables.iter().map(|table| format!("\n{}", aligned(table))));
+    text.extend(
+        tables.iter().chain(&results.appendix.tables).map(|table| format!("\n{}", aligned(table))),
+    );
 
     text.push('\n');
     text.extend(results.advice.iter().map(|advice| wrap("- ", advice)));
@@ -59,9 +61,13 @@ pub(super) fn facts(results: &Results) -> Vec<(&'static str, String)> {
         ("Verdict", results.verdict.sentence.clone()),
     ];
     facts.extend(results.measured.recovery.map(|found| ("Recovery", recovery(&found))));
+    facts.extend(results.settings.store.describe().map(|options| ("Options", options)));
     if let Some(row) = results.own_row() {
         facts.extend([("Load", workload(&row.workload)), ("Store", store(row))]);
+        facts.extend(written(row).map(|written| ("Written", written)));
+        facts.extend(row.space.map(|found| ("Space", space(&found))));
     }
+    facts.extend(results.appendix.facts.iter().cloned());
 
     if let Some(comparison) = &results.baseline {
         facts.push(("Baseline", machine(&comparison.earlier.machine)));
@@ -114,11 +120,17 @@ fn workload(workload: &Workload) -> String {
     let mix: Vec<_> = shares.map(|(share, kind)| format!("{share}% {kind}")).collect();
 
     let mut parts = vec![mix.join(" and "), threads(workload.threads)];
+    parts.extend(workload.in_flight.map(|count| format!("{} in flight", HumanCount(count as u64))));
     parts.extend((workload.batch > 1).then(|| format!("batches of {}", workload.batch)));
     parts.extend(workload.rate.map(|rate| format!("{} per second", HumanCount(rate))));
-    parts.push(format!("level {}", workload.level.name()));
+    parts.push(match workload.level {
+        Level::Replicated => "replicated".into(),
+        level => format!("level {}", level.name()),
+    });
     parts.push(format!("keys of {}", size(workload.key_bytes)));
     parts.push(format!("values of {}", size(workload.value_bytes)));
+    let compressible = workload.compressible_percent;
+    parts.extend((compressible > 0).then(|| format!("{compressible}% compressible")));
 
     let distribution = match workload.distribution {
         Distribution::Uniform => "uniform",
@@ -140,6 +152,38 @@ fn store(row: &Row) -> String {
     parts.push(format!("{:.1} cores", row.busy_processors));
     parts.push(format!("flushes: {}, compactions: {}", row.flushes, row.compactions));
     parts.join(", ")
+}
+
+fn written(row: &Row) -> Option<String> {
+    let written = &row.written;
+    Some(format!(
+        "write amplification {:.1}: {} to the WAL, {} by flushes and {} by compactions, for {} of \
+         keys and values; also {} of zeros for new WAL segments",
+        row.write_amplification?,
+        bytes(written.wal_bytes),
+        bytes(written.flush_bytes),
+        bytes(written.compaction_bytes),
+        bytes(written.data_bytes),
+        bytes(written.preallocated_bytes),
+    ))
+}
+
+fn space(space: &Space) -> String {
+    format!(
+        "{} on disk, of which {} are tables, for {} of live data",
+        bytes(space.store_bytes),
+        bytes(space.table_bytes),
+        bytes(space.data_bytes),
+    )
+}
+
+/// Formats an amount of data with at least two digits, such as `1.5 MiB`.
+pub(super) fn bytes(bytes: u64) -> String {
+    match bytes {
+        ..0x10_0000 => format!("{} KiB", count(bytes as f64 / 1024.0)),
+        0x10_0000..0xa0_0000 => format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20)),
+        _ => format!("{} MiB", mib(bytes as f64)),
+    }
 }
 
 /// Lists the real changes, and says how large one had to be.
@@ -208,7 +252,8 @@ pub(super) fn scaling_table(results: &Results) -> Table {
 
 /// Returns the table of a workload.
 pub(super) fn workload_table(results: &Results, row: &Row) -> Table {
-    let names = [THROUGHPUT, P50, P99, "p99.9", "slowest"];
+    let mut names = vec![THROUGHPUT, P50, P99, "p99.9", "slowest"];
+    names.extend(row.speed.call.iter().flat_map(|_| ["p50 of the call", "p99 of the call"]));
     let mut table: Table = [""].iter().chain(&names).map(|name| vec![(*name).into()]).collect();
 
     let kinds = [("reads", &row.reads), ("writes", &row.writes)];
@@ -222,14 +267,15 @@ pub(super) fn workload_table(results: &Results, row: &Row) -> Table {
             with_range(speed.p99_9_us, &speed.rounds.p99_9_us, duration),
             duration(speed.slowest_us),
         ];
-        for (line, cell) in table.iter_mut().zip(column) {
+        let call = speed.call.iter().flat_map(|call| [call.p50_us, call.p99_us].map(duration));
+        for (line, cell) in table.iter_mut().zip(column.into_iter().chain(call)) {
             line.push(cell);
         }
     }
     with_changes(table, results, names.into_iter().map(String::from))
 }
 
-fn header(names: &str) -> Table {
+pub(super) fn header(names: &str) -> Table {
     vec![names.split(',').map(String::from).collect()]
 }
 

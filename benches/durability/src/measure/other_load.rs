@@ -46,7 +46,7 @@ impl OtherLoad {
 
 /// The counters of the processors at one moment.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Sample {
+pub(crate) struct Sample {
     at: Instant,
     /// The processor time of this process.
     pub own_time: Duration,
@@ -57,7 +57,7 @@ pub(super) struct Sample {
 }
 
 impl Sample {
-    pub(super) fn now() -> Sample {
+    pub(crate) fn now() -> Sample {
         // The first line is: cpu user nice system idle iowait. A line for each processor follows.
         let machine = read("/proc/stat");
         let idle = sum_of_fields(&machine, [4, 5]);
@@ -77,7 +77,7 @@ impl Sample {
 
     /// Returns the other share. It is not limited to the range from 0 to 1, so that the rounding of
     /// the counters cancels out in the mean of short rounds.
-    pub(super) fn other_share_since(&self, earlier: &Sample) -> f64 {
+    pub(crate) fn other_share_since(&self, earlier: &Sample) -> f64 {
         let available = (self.at - earlier.at).as_secs_f64() * self.processors as f64;
         let own = (self.own_time - earlier.own_time).as_secs_f64();
         let unused = self.unused_seconds - earlier.unused_seconds;

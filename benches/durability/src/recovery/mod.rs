@@ -13,13 +13,13 @@ mod facts;
 
 use std::io::{BufRead, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
 use strandline_cli_common::error::{EXIT_CANNOT, Error, Result};
-use strandline_cli_common::{interrupt, program};
+use strandline_cli_common::interrupt;
 use strandline_disk::SyncMethod;
 use strandline_engine::{Batch, Durability, Engine, EngineOptions, KeyspaceId, Options, Worked};
 
@@ -188,11 +188,8 @@ fn millis(time: Duration) -> Value {
 
 /// Starts a child process, waits until it has written its entries, and kills it.
 fn kill_writer(args: &RecoveryArgs, dir: &Path, count: u64, version: u64) -> Result<()> {
-    let program = program()?;
-    let mut command = Command::new(&program);
-    // In the binary `strandline`, the benchmark is itself a subcommand.
-    command.args(std::env::args_os().nth(1).filter(|word| word == "bench"));
-    command.args(["recovery-writer", "--dir"]).arg(dir);
+    let mut command = crate::child("recovery-writer")?;
+    command.arg("--dir").arg(dir);
     for (name, value) in
         [("--count", count), ("--value-bytes", args.value_bytes), ("--generation", version)]
     {
@@ -201,6 +198,7 @@ fn kill_writer(args: &RecoveryArgs, dir: &Path, count: u64, version: u64) -> Res
     if let Some(sync_method) = args.common.sync_method {
         command.args(["--wal-sync-method", sync_method.name()]);
     }
+    let program = command.get_program().into();
     let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
     let mut writer = Writer(spawned.map_err(|source| Error::Spawn { program, source })?);
     let stdout = writer.0.stdout.take().expect("standard output is a pipe");

@@ -19,7 +19,7 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::measure::ThreadTime;
 use crate::measure::other_load::BUSY_SHARE;
@@ -37,7 +37,7 @@ const CONTENDED_COST_GROWTH: f64 = 2.5;
 const WORKING_SHARE_MIN: f64 = 0.8;
 
 /// Where the time of the threads went. The shares add up to 1.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Shares {
     pub running: f64,
     /// Ready to run, without a processor.
@@ -110,7 +110,7 @@ pub(super) struct Evidence {
 }
 
 /// The stage that limits throughput.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Limit {
     Rate,
@@ -125,6 +125,8 @@ pub(crate) enum Limit {
     Syncs,
     DiskReads,
     SerialPart,
+    /// Only for nodes in separate processes, whose limit is found by other rules.
+    Network,
 }
 
 impl Limit {
@@ -193,6 +195,7 @@ impl Limit {
             Limit::Syncs => "syncs",
             Limit::DiskReads => "disk reads",
             Limit::SerialPart => "serial part",
+            Limit::Network => "network",
         }
     }
 }

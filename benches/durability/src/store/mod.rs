@@ -1,4 +1,4 @@
-//! Runs a workload on a real store, and verifies every read.
+//! Runs a workload on a real store.
 //!
 //! A [`Load`] holds the state and the measurements of one workload across its rounds. In the end it
 //! becomes a [`Row`], which names the [`limit`] of its throughput.
@@ -7,18 +7,20 @@ pub(crate) mod limit;
 #[cfg(feature = "replicated")]
 mod replicas;
 mod row;
+pub(crate) mod syncs;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use strandline::{Db, Durability, Options};
 use strandline_cli_common::error::{Error, Result};
 
-use crate::measure::{self, Kind, Plan, Round};
+use crate::disk::allocated_bytes;
+use crate::measure::{Kind, Plan, Run};
 use crate::session::Session;
-use crate::workload::{Client, Level, Operation, Records, Workload};
-use row::Counts;
-pub(crate) use row::Row;
+use crate::workload::{Executor, Level, Pair, Target, Visitor, Workload};
+pub(crate) use row::{Counts, Row, Space};
+use syncs::SyncLog;
 
 /// The approximate size of a batch that loads the records.
 const PRELOAD_BATCH_BYTES: u64 = 256 << 10;
@@ -35,6 +37,7 @@ const COMPACTION_POLL: Duration = Duration::from_millis(50);
 pub(crate) struct Store<'a> {
     session: &'a Session,
     options: Options,
+    /// The directories that this value has created, and may reopen or remove.
     dirs: Vec<PathBuf>,
     /// The leader comes first.
     replicas: Vec<Db>,
@@ -63,6 +66,21 @@ impl<'a> Store<'a> {
         Ok(Store { session, options, dirs, replicas })
     }
 
+    /// Wraps this process's replica of a store whose other replicas are elsewhere.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn of_replica(session: &'a Session, db: Db) -> Store<'a> {
+        Store { session, options: Db::options(), dirs: Vec::new(), replicas: vec![db] }
+    }
+
+    /// Returns the directory of the first replica that [`Store::create`] has made.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dirs[0]
+    }
+
+    fn blocking(&self) -> Calls<'_> {
+        Calls { db: self.leader(), is_async: false }
+    }
+
     fn leader(&self) -> &Db {
         &self.replicas[0]
     }
@@ -87,13 +105,13 @@ impl<'a> Store<'a> {
             return Ok(());
         }
 
-        let records = Records::new(workload.key_bytes, workload.value_bytes);
+        let executor = Executor::new(workload);
         let batch_len = (PRELOAD_BATCH_BYTES / workload.record_bytes()).max(1);
         for first in (0..workload.keys).step_by(batch_len as usize) {
             self.session.describe(format!("loading keys, {}%", 100 * first / workload.keys));
             self.session.check()?;
             let numbers = first..workload.keys.min(first + batch_len);
-            batch(self.leader(), &records, numbers)?.commit()?;
+            executor.preload(&self.blocking(), numbers)?;
         }
         self.settle()?;
 
@@ -103,7 +121,7 @@ impl<'a> Store<'a> {
             if number.is_multiple_of(READS_PER_CHECK) {
                 self.session.check()?;
             }
-            get(self.leader(), &records, number)?;
+            executor.warm(&self.blocking(), number)?;
         }
         Ok(())
     }
@@ -138,116 +156,117 @@ impl<'a> Store<'a> {
     }
 }
 
-/// A workload, and what its rounds have measured so far.
+/// A workload, and what its runs have measured so far.
 pub(crate) struct Load {
     workload: Workload,
-    clients: Vec<Client>,
-    rounds: Vec<Round>,
+    runs: Vec<Run>,
     counts: Counts,
+    /// It is kept only if the store is, because it holds several MiB of random data.
+    executor: Option<Executor>,
 }
 
 impl Load {
     pub(crate) fn new(workload: Workload) -> Load {
-        let clients = Client::all(&workload);
-        Load { workload, clients, rounds: Vec::new(), counts: Counts::default() }
+        Load { workload, runs: Vec::new(), counts: Counts::default(), executor: None }
     }
 
     pub(crate) fn workload(&self) -> &Workload {
         &self.workload
     }
 
-    /// Runs one round, which ends early if it has written `written_max` bytes to all replicas. A
-    /// workload that reads must get the same store in every round.
+    pub(crate) fn syncs(&self) -> &SyncLog {
+        self.counts.syncs()
+    }
+
+    /// Runs the workload without a pause, and ends early if it has written `written_max` bytes to
+    /// all replicas. A workload that has keys must get the same store every time.
     ///
     /// # Errors
     ///
     /// [`Error::Wrong`] at the first read that does not return what was written.
-    pub(crate) fn run(&mut self, store: &Store, time: Duration, written_max: u64) -> Result<()> {
+    pub(crate) fn run(
+        &mut self,
+        store: &Store,
+        time: Duration,
+        rounds: u32,
+        written_max: u64,
+    ) -> Result<()> {
         let workload = &self.workload;
-        let records = &Records::new(workload.key_bytes, workload.value_bytes);
         let bytes_per_turn = workload.write_bytes() * workload.level.copies();
         let operations_max = written_max / bytes_per_turn / workload.threads as u64;
-        let plan = Plan { time, operations_max, rate: workload.rate };
+        let in_flight = workload.concurrency();
+        let plan = Plan { time, rounds, operations_max, rate: workload.rate, in_flight };
 
-        let db = store.leader();
-        let workers = self.clients.iter_mut();
-        let workers = workers.map(|client| move || perform(db, records, client.next(workload)));
-        let round = self.counts.during(&store.replicas, || {
-            measure::run(&plan, workers.collect(), || store.session.check())
+        let executor = self.executor.take().unwrap_or_else(|| Executor::new(workload));
+        let calls = Calls { db: store.leader(), is_async: workload.in_flight.is_some() };
+        let run = self.counts.during(&store.replicas, |take_reading| {
+            executor.run(&calls, workload, &plan, || store.session.check().and(take_reading()))
         })?;
 
-        self.rounds.push(round);
+        self.runs.push(run);
+        self.executor = (workload.keys > 0).then_some(executor);
         Ok(())
     }
+
+    /// Measures the space of the store in `dir`, which has got all runs of this load and no others.
+    pub(crate) fn space(&self, store: &Store, dir: &Path) -> Result<Space> {
+        let written: u64 = self.runs.iter().map(|run| run.count(Kind::Write)).sum();
+        let inserted =
+            written * self.workload.batch as u64 * u64::from(self.workload.has_inserts());
+        let store_bytes = allocated_bytes(dir).map_err(Error::path("measure", dir))?;
+        Ok(Space {
+            store_bytes,
+            table_bytes: store.leader().statistics()?.table_bytes,
+            data_bytes: (self.workload.keys + inserted) * self.workload.pair_bytes(),
+        })
+    }
 }
 
-fn perform(db: &Db, records: &Records, operation: Operation<'_>) -> Result<Kind> {
-    match operation {
-        Operation::Get(number) => get(db, records, number).map(|()| Kind::Read),
-        Operation::Scan { first, limit } => scan(db, records, first, limit).map(|()| Kind::Read),
-        Operation::Put(numbers) => put(db, records, numbers).map(|()| Kind::Write),
-        Operation::ReadModifyWrite(numbers) => {
-            for &number in numbers {
-                get(db, records, number)?;
+/// Either the blocking or the async calls of a store. The futures of the async calls are boxed,
+/// because they are large, and each blocking operation would otherwise have to copy them.
+struct Calls<'a> {
+    db: &'a Db,
+    is_async: bool,
+}
+
+impl Target for Calls<'_> {
+    type Error = Error;
+
+    async fn get(&self, key: &[u8], visit: Visitor<'_>) -> Result<()> {
+        let db = self.db;
+        let value = if self.is_async { Box::pin(db.get_async(key)).await? } else { db.get(key)? };
+        if let Some(value) = value {
+            visit(key, &value);
+        }
+        Ok(())
+    }
+
+    async fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<()> {
+        let pairs = if self.is_async {
+            Box::pin(self.db.snapshot_async()).await.range(self.db, from..)
+        } else {
+            self.db.range(from..)
+        };
+        for pair in pairs.take(limit) {
+            let (key, value) = pair?;
+            visit(&key, &value);
+        }
+        Ok(())
+    }
+
+    async fn put(&self, pairs: &[Pair<'_>]) -> Result<()> {
+        let commit = {
+            let mut batch = self.db.batch();
+            for (key, value) in pairs {
+                batch.put(self.db, &key[..], &value[..])?;
             }
-            put(db, records, numbers).map(|()| Kind::Write)
-        }
+            if !self.is_async {
+                return Ok(batch.commit().map(drop)?);
+            }
+            Box::pin(batch.commit_async())
+        };
+        Ok(commit.await.map(drop)?)
     }
-}
-
-fn put(db: &Db, records: &Records, numbers: &[u64]) -> Result<()> {
-    if let [number] = *numbers {
-        db.put(records.key(number), records.value(number))?;
-    } else {
-        batch(db, records, numbers.iter().copied())?.commit()?;
-    }
-    Ok(())
-}
-
-fn batch(
-    db: &Db,
-    records: &Records,
-    numbers: impl Iterator<Item = u64>,
-) -> Result<strandline::Batch> {
-    let mut batch = db.batch();
-    for number in numbers {
-        batch.put(db, records.key(number), records.value(number))?;
-    }
-    Ok(batch)
-}
-
-fn get(db: &Db, records: &Records, number: u64) -> Result<()> {
-    let key = records.key(number);
-    match db.get(&key)? {
-        Some(value) if *value == *records.value(number) => Ok(()),
-        Some(_) => Err(wrong(&key, "has a wrong value")),
-        None => Err(wrong(&key, "is missing")),
-    }
-}
-
-fn scan(db: &Db, records: &Records, first: u64, limit: usize) -> Result<()> {
-    let first = records.key(first);
-    let mut previous = None;
-    for pair in db.range(&first[..]..).take(limit) {
-        let (key, value) = pair?;
-        if previous.is_none() && key != first {
-            break;
-        }
-        if previous.is_some_and(|previous| previous >= key) || !records.is_intact(&key, &value) {
-            return Err(wrong(&key, "is out of order in a scan, or has a wrong value"));
-        }
-        previous = Some(key);
-    }
-    previous.map(drop).ok_or_else(|| wrong(&first, "is missing in a scan"))
-}
-
-fn wrong(key: &[u8], problem: &str) -> Error {
-    let start: String = key.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-    let reason = format!(
-        "the key that starts with the bytes {start} {problem}; this is a fault of the disk, of the \
-         memory or of Strandline, so please report it"
-    );
-    Error::Wrong { reason }
 }
 
 #[cfg(test)]
@@ -260,25 +279,22 @@ mod tests {
     use crate::workload::Preset;
 
     #[test]
-    fn a_missing_or_changed_record_is_a_bad_result_and_keeps_the_store() {
-        let records = Records::new(24, 1000);
-        for preset in [Preset::YcsbC, Preset::YcsbE] {
-            for value in [None, Some(records.value(1))] {
-                let workload = Workload { keys: 1, read_percent: 100, ..preset.workload() };
-                let parent = tempfile::tempdir().unwrap();
-                let result =
-                    Session::run(&CommonArgs::in_dir(parent.path()), Data::default(), |session| {
-                        let store = Store::create(session, &Db::options(), Level::Memory, "store")?;
-                        if let Some(value) = value {
-                            store.leader().put(records.key(0), value)?;
-                        }
-                        Load::new(workload).run(&store, Duration::from_secs(3600), u64::MAX)
-                    });
+    fn a_missing_record_is_a_bad_result_and_keeps_the_store() {
+        for (preset, in_flight) in [Preset::YcsbC, Preset::YcsbE]
+            .into_iter()
+            .flat_map(|preset| [(preset, None), (preset, Some(8))])
+        {
+            let workload = Workload { keys: 1, read_percent: 100, in_flight, ..preset.workload() };
+            let parent = tempfile::tempdir().unwrap();
+            let result =
+                Session::run(&CommonArgs::in_dir(parent.path()), Data::default(), |session| {
+                    let store = Store::create(session, &Db::options(), Level::Memory, "store")?;
+                    Load::new(workload).run(&store, Duration::from_secs(3600), 1, u64::MAX)
+                });
 
-                assert_eq!(result.unwrap_err().exit_code(), EXIT_BAD);
-                let kept = parent.path().read_dir().unwrap().next().unwrap().unwrap();
-                assert!(kept.path().join("store-1").is_dir());
-            }
+            assert_eq!(result.unwrap_err().exit_code(), EXIT_BAD);
+            let kept = parent.path().read_dir().unwrap().next().unwrap().unwrap();
+            assert!(kept.path().join("store-1").is_dir());
         }
     }
 }

@@ -9,6 +9,7 @@ use super::{Distribution, Level, PRESET_KEYS, Preset, Records, Workload, WriteKi
 use crate::VALUE_BYTES_MAX;
 
 const THREADS_MAX: u64 = 1024;
+const IN_FLIGHT_MAX: u64 = 1 << 16;
 const KEYS_MAX: u64 = 1 << 40;
 const BATCH_MAX: u64 = 1 << 20;
 const RATE_MAX: u64 = 1_000_000_000;
@@ -33,6 +34,9 @@ pub(crate) struct WorkloadArgs {
     /// The size of a value.
     #[arg(long, value_name = "N", value_parser = size(0, VALUE_BYTES_MAX))]
     value_bytes: Option<usize>,
+    /// The share of a value that compression can remove, from 0 to 90.
+    #[arg(long, value_name = "N", value_parser = size(0, 90))]
+    compressible_percent: Option<usize>,
     /// The share of the operations that are reads, from 0 to 100.
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(0..=100))]
     read_percent: Option<u64>,
@@ -45,6 +49,9 @@ pub(crate) struct WorkloadArgs {
     /// The number of threads.
     #[arg(long, value_name = "N", value_parser = size(1, THREADS_MAX))]
     threads: Option<usize>,
+    /// Keep this many async operations in flight in total, by default on one thread.
+    #[arg(long, value_name = "N", value_parser = size(1, IN_FLIGHT_MAX))]
+    in_flight: Option<usize>,
     /// Where a write is when it is acknowledged.
     #[arg(long, value_name = "LEVEL")]
     durability: Option<Level>,
@@ -53,15 +60,22 @@ pub(crate) struct WorkloadArgs {
     rate: Option<u64>,
 }
 
-fn size(min: u64, max: u64) -> RangedU64ValueParser<usize> {
+pub(crate) fn size(min: u64, max: u64) -> RangedU64ValueParser<usize> {
     RangedU64ValueParser::new().range(min..=max)
 }
 
 impl WorkloadArgs {
-    /// Returns the workload that the flags describe, or `None` if none of them was given.
-    pub(crate) fn workload(&self) -> Result<Option<Workload>> {
-        if *self == WorkloadArgs::default() {
+    /// Returns the workload that the flags describe, or `None` if none of them was given. A store
+    /// that `has_nodes`, each in a process of its own, always gets a workload.
+    pub(crate) fn workload(&self, has_nodes: bool) -> Result<Option<Workload>> {
+        if *self == WorkloadArgs::default() && !has_nodes {
             return Ok(None);
+        }
+        let is_local = self.durability.is_some_and(|level| level != Level::Replicated);
+        if has_nodes && (is_local || self.workload == Some(Preset::UnsyncedPuts)) {
+            let reason = "a replicated store syncs every write on a majority of its nodes; omit \
+                          --durability, and choose another workload than unsynced-puts";
+            return Err(Error::Usage { reason: reason.into() });
         }
 
         let preset = self.workload.unwrap_or(Preset::SyncedPuts).workload();
@@ -71,10 +85,16 @@ impl WorkloadArgs {
         let overwrites = preset.keys == 0 && keys > 0;
 
         let workload = Workload {
-            level: self.durability.unwrap_or(preset.level),
-            threads: self.threads.unwrap_or(preset.threads),
+            level: if has_nodes {
+                Level::Replicated
+            } else {
+                self.durability.unwrap_or(preset.level)
+            },
+            threads: self.threads.or(self.in_flight.and(Some(1))).unwrap_or(preset.threads),
+            in_flight: self.in_flight,
             key_bytes: self.key_bytes.unwrap_or(preset.key_bytes),
             value_bytes: self.value_bytes.unwrap_or(preset.value_bytes),
+            compressible_percent: self.compressible_percent.unwrap_or(0),
             keys,
             read_percent,
             read_kind: preset.read_kind,
@@ -115,7 +135,9 @@ impl WorkloadArgs {
 
     fn mistake_in_writes(&self, workload: &Workload) -> Option<String> {
         if !Level::MEASURED.contains(&workload.level) {
-            Some("this build has no replicas; build it with `--features replicated`".into())
+            Some(crate::without_replicas())
+        } else if workload.concurrency() < workload.threads {
+            Some("each thread needs an operation; raise --in-flight or lower --threads".into())
         } else if !workload.has_writes() && self.batch.is_some() {
             Some("this load only reads, so --batch has no effect; omit it".into())
         } else if workload.write_bytes() > BATCH_LEN_MAX as u64 {
@@ -123,10 +145,10 @@ impl WorkloadArgs {
                 "a batch would exceed the limit of {} MiB; lower --batch or --value-bytes",
                 BATCH_LEN_MAX >> 20
             ))
-        } else if workload.write_bytes() * workload.threads as u64 > PENDING_BYTES_MAX {
+        } else if workload.write_bytes() * workload.concurrency() as u64 > PENDING_BYTES_MAX {
             Some(format!(
                 "the writes of all threads would take more than {} GiB of memory; lower \
-                 --threads, --batch or --value-bytes",
+                 --threads, --in-flight, --batch or --value-bytes",
                 PENDING_BYTES_MAX >> 30
             ))
         } else {
@@ -150,7 +172,7 @@ mod tests {
     fn parse(line: &str) -> std::result::Result<Option<Workload>, String> {
         let words = ["bench"].into_iter().chain(line.split_whitespace());
         let line = Line::try_parse_from(words).map_err(|error| error.to_string())?;
-        line.args.workload().map_err(|error| error.to_string())
+        line.args.workload(false).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -159,6 +181,7 @@ mod tests {
         let updates = Workload { keys: PRESET_KEYS, write_kind: WriteKind::Update, ..puts };
         for (line, expected) in [
             ("--threads 3", Workload { threads: 3, ..puts }),
+            ("--in-flight 9", Workload { threads: 1, in_flight: Some(9), ..puts }),
             ("--keys 256 --key-bytes 1", Workload { keys: 256, key_bytes: 1, ..updates }),
             ("--read-percent 10", Workload { read_percent: 10, ..updates }),
             ("--distribution latest", Workload { distribution: Distribution::Latest, ..updates }),
@@ -174,6 +197,7 @@ mod tests {
         for (line, expected) in [
             ("--threads 0", "1..=1024"),
             ("--read-percent 101", "0..=100"),
+            ("--threads 3 --in-flight 2", "raise --in-flight"),
             ("--rate 0", "--rate"),
             ("--workload ycsb-g", "ycsb-f"),
             ("--workload ycsb-a --keys 0", "--keys must be at least 1"),

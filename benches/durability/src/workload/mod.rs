@@ -1,19 +1,21 @@
 //! Describes a load, and generates its operations for `bench` and for the comparisons with other
 //! stores.
 //!
-//! A [`Workload`] is the description, and a [`Preset`] is a workload with a name. Each thread has a
-//! [`Client`], which chooses operations on numbered records. [`Records`] turns a number into a key
-//! and a value. Nothing here calls a store.
+//! A [`Workload`] is the description, and a [`Preset`] is a workload with a name. An [`Executor`]
+//! runs workloads on any store that is a [`Target`]. It chooses operations on numbered records,
+//! turns each number into a key and a value, and verifies what it reads.
 
-mod client;
+mod choice;
+mod executor;
 pub(crate) mod flags;
 mod records;
+mod versions;
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-pub use client::{Client, Operation};
-pub use records::Records;
+pub use executor::{Executor, Pair, Target, Visitor};
+use records::Records;
 
 /// The number of records that a preset loads, if it loads any.
 const PRESET_KEYS: u64 = 100_000;
@@ -23,12 +25,18 @@ const PRESET_KEYS: u64 = 100_000;
 pub struct Workload {
     /// Where a write is when it is acknowledged.
     pub level: Level,
-    /// The number of threads, each of which runs one operation at a time.
+    /// The number of threads.
     pub threads: usize,
+    /// The async operations that all threads together have in flight, or `None` if each thread
+    /// makes one blocking call at a time.
+    pub in_flight: Option<usize>,
     /// The length of a key.
     pub key_bytes: usize,
     /// The length of a value.
     pub value_bytes: usize,
+    /// The share of a value that compression can remove, from 0 to 90.
+    #[serde(default)]
+    pub compressible_percent: usize,
     /// The number of records that exist before the load starts.
     pub keys: u64,
     /// The share of the operations that are reads, from 0 to 100. The others are writes.
@@ -53,7 +61,7 @@ pub enum Level {
     Memory,
     /// Synced to the disk.
     Disk,
-    /// Synced by two of three replicas.
+    /// Synced by a majority of the replicas.
     Replicated,
 }
 
@@ -124,8 +132,10 @@ impl Preset {
         let puts = Workload {
             level: Level::Disk,
             threads: 8,
+            in_flight: None,
             key_bytes: 16,
             value_bytes: 256,
+            compressible_percent: 0,
             keys: 0,
             read_percent: 0,
             read_kind: ReadKind::Get,
@@ -178,10 +188,20 @@ impl Workload {
         self.has_writes() && self.write_kind == WriteKind::Insert
     }
 
+    /// Returns the most operations that are running at one moment.
+    pub(crate) fn concurrency(&self) -> usize {
+        self.in_flight.unwrap_or(self.threads)
+    }
+
+    /// Returns the size of a key and its value.
+    pub(crate) fn pair_bytes(&self) -> u64 {
+        (self.key_bytes + self.value_bytes) as u64
+    }
+
     /// Returns the size of a record in the WAL, roughly.
     pub(crate) fn record_bytes(&self) -> u64 {
-        const HEADER_BYTES: usize = 16;
-        (HEADER_BYTES + self.key_bytes + self.value_bytes) as u64
+        const HEADER_BYTES: u64 = 16;
+        HEADER_BYTES + self.pair_bytes()
     }
 
     /// Returns the size of one write, roughly.

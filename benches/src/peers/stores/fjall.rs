@@ -41,8 +41,11 @@ impl OrderedMap for Fjall {
         Ok(batch.commit()?)
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<usize>> {
-        Ok(self.keyspace.get(key)?.map(|value| value.len()))
+    fn read(&self, key: &[u8], visit: Visitor<'_>) -> Result<()> {
+        if let Some(value) = self.keyspace.get(key)? {
+            visit(key, &value);
+        }
+        Ok(())
     }
 
     fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<()> {

@@ -38,9 +38,12 @@ impl OrderedMap for Redb {
         Ok(transaction.commit()?)
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<usize>> {
+    fn read(&self, key: &[u8], visit: Visitor<'_>) -> Result<()> {
         let table = self.0.begin_read()?.open_table(TABLE)?;
-        Ok(table.get(key)?.map(|value| value.value().len()))
+        if let Some(value) = table.get(key)? {
+            visit(key, value.value());
+        }
+        Ok(())
     }
 
     fn scan(&self, from: &[u8], limit: usize, visit: Visitor<'_>) -> Result<()> {

@@ -71,8 +71,11 @@ impl OrderedMap for RocksDb {
         Ok(self.0.write_opt(batch, &write_options(sync))?)
     }
 
-    fn get(&self, key: &[u8]) -> Result<Option<usize>> {
-        Ok(self.0.get_pinned(key)?.map(|value| value.len()))
+    fn read(&self, key: &[u8], visit: Visitor<'_>) -> Result<()> {
+        if let Some(value) = self.0.get_pinned(key)? {
+            visit(key, &value);
+        }
+        Ok(())
     }
 
     fn multi_get(&self, keys: &[Key]) -> Result<usize> {

@@ -48,7 +48,7 @@ pub(super) fn write(file: ReportFile, results: &Results) -> Result<()> {
         warnings = report::elements("p", &results.warnings),
         facts = report::facts(&text::facts(results)),
         advice = report::elements("li", &results.advice),
-        measurements = measurements,
+        measurements = measurements + &results.appendix.html,
         over_time =
             of_store + &time_chart("syncs of the disk alone", &results.measured.disk.timeline),
     );
@@ -67,6 +67,49 @@ fn survey(results: &Results) -> String {
     )
 }
 
+/// Draws the lag of a follower in bytes, from pairs of a time in seconds and a lag.
+#[cfg(feature = "replicated")]
+pub(super) fn lag_chart(title: &str, lags: &[(f64, u64)]) -> String {
+    let Some((end, _)) = lags.last() else { return String::new() };
+    let highest = lags.iter().map(|(_, lag)| *lag).fold(2 << 10, u64::max);
+    let y = |lag: u64| TIME_BOTTOM - (TIME_BOTTOM - TIME_TOP) * lag as f64 / highest as f64;
+
+    let grid = [0, highest / 2, highest].map(|lag| (y(lag), text::bytes(lag)));
+    let point = |(seconds, lag): &(f64, u64)| {
+        format!(" {:.1} {:.1}", TIME_LEFT + TIME_WIDTH * seconds / end, y(*lag))
+    };
+    let points: String = lags.iter().map(point).collect();
+    format!("{}<g class='p50'><path d='M{points}'/></g></svg>", time_axes("Lag", title, *end, grid))
+}
+
+/// Starts a chart over time. `grid` has the height and the label of each horizontal line.
+fn time_axes(
+    figure: &str,
+    title: &str,
+    seconds: f64,
+    grid: impl IntoIterator<Item = (f64, String)>,
+) -> String {
+    let height = TIME_BOTTOM + LINE_HEIGHT + 10.0;
+    let mut svg = format!(
+        "<svg viewBox='0 0 {WIDTH} {height}' aria-label='{figure} over time: {title}'>\
+         <text class='load' y='10'>{title}</text>\n"
+    );
+    for (y, label) in grid {
+        svg += &format!(
+            "<path class='grid' d='M{TIME_LEFT} {y:.1}h{TIME_WIDTH}'/>\
+             <text y='{y:.1}'>{label}</text>"
+        );
+    }
+
+    for (share, anchor) in [(0.0, "start"), (0.5, "middle"), (1.0, "end")] {
+        let x = TIME_LEFT + TIME_WIDTH * share;
+        let y = TIME_BOTTOM + 12.0;
+        let seconds = share * seconds;
+        svg += &format!("<text x='{x:.1}' y='{y}' text-anchor='{anchor}'>{seconds:.1} s</text>");
+    }
+    svg
+}
+
 /// Draws three latencies of each interval, on a logarithmic scale.
 fn time_chart(title: &str, timeline: &[Interval]) -> String {
     let Some(last) = timeline.last() else { return String::new() };
@@ -80,27 +123,9 @@ fn time_chart(title: &str, timeline: &[Interval]) -> String {
         TIME_BOTTOM - (TIME_BOTTOM - TIME_TOP) * (micros.log10().max(low) - low) / (high - low)
     };
 
-    let height = TIME_BOTTOM + LINE_HEIGHT + 10.0;
-    let mut svg = format!(
-        "<svg viewBox='0 0 {WIDTH} {height}' aria-label='Latency over time: {title}'>\
-         <text class='load' y='10'>{title}</text>\n"
-    );
-    for micros in (low as i32..=high as i32).map(|power| 10_f64.powi(power)) {
-        let y = y(micros);
-        let label = duration(micros).replace(".0", "");
-        svg += &format!(
-            "<path class='grid' d='M{TIME_LEFT} {y:.1}h{TIME_WIDTH}'/>\
-             <text y='{y:.1}'>{label}</text>"
-        );
-    }
-    for (share, anchor) in [(0.0, "start"), (0.5, "middle"), (1.0, "end")] {
-        let seconds = share * last.seconds;
-        let y = TIME_BOTTOM + 12.0;
-        svg += &format!(
-            "<text x='{:.1}' y='{y}' text-anchor='{anchor}'>{seconds:.1} s</text>",
-            x(seconds)
-        );
-    }
+    let grid = (low as i32..=high as i32).map(|power| 10_f64.powi(power));
+    let grid = grid.map(|micros| (y(micros), duration(micros).replace(".0", "")));
+    let mut svg = time_axes("Latency", title, last.seconds, grid);
 
     for (index, name) in ["p50", "p99", "slowest"].into_iter().enumerate() {
         // Each interval is a horizontal step, so even a single one is visible.

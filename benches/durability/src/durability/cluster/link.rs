@@ -1,0 +1,365 @@
+//! The connections between the processes of the benchmark: pipes to a child, or TCP between nodes.
+//!
+//! A frame is `length (u32) | JSON | tag (32 bytes)`. The tag is an HMAC with the cluster's secret
+//! over both sides' nonces, the sender's role, the frame's number and the JSON. A frame can thus be
+//! neither forged, replayed nor reflected. A TCP connection starts like this:
+//!
+//! 1. Each side sends [`MAGIC`] and a random nonce.
+//! 2. The side that has dialled sends its greeting as the first frame.
+//! 3. The other side sends its own greeting, or `null` if it could not verify the first.
+//!
+//! The format is not kept between releases. The greeting has the version, and nodes that differ in
+//! it refuse each other.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::mpsc::{self, Receiver};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use strandline::replicated::Secret;
+use strandline_cli_common::error::{EXIT_BAD, EXIT_CANNOT, EXIT_USAGE, Error, Result};
+
+use crate::measure::TICK;
+
+const MAGIC: [u8; 8] = *b"SLBENCH1";
+const NONCE_LEN: usize = 16;
+const TAG_LEN: usize = 32;
+const FRAME_LEN_MAX: usize = 4 << 20;
+/// Each side has at most one request or reply on its way.
+const INBOX_LEN: usize = 4;
+const HEARTBEAT: Duration = Duration::from_secs(1);
+/// The other side is lost if it sends nothing while this side sends this many heartbeats. They are
+/// counted instead of timed, so that a process which was suspended does not blame the others.
+const SILENT_HEARTBEATS_MAX: u32 = 20;
+
+/// Returns bytes that nobody can predict.
+pub(super) fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    std::fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Returns the secret of connections that need none, because they stay on one machine.
+pub(super) fn no_secret() -> Secret {
+    Secret::new(b"strandline bench without a secret").expect("it is long enough")
+}
+
+/// The end of a connection that a process has.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Role {
+    Dialler,
+    Listener,
+}
+
+/// The frames of one direction.
+struct Frames<S> {
+    stream: S,
+    secret: Secret,
+    /// The nonces and the role of the sender.
+    context: Vec<u8>,
+    count: u64,
+}
+
+impl<S> Frames<S> {
+    fn new(stream: S, secret: &Secret, nonces: &[u8], is_from_dialler: bool) -> Frames<S> {
+        let context = [nonces, &[u8::from(is_from_dialler)]].concat();
+        Frames { stream, secret: secret.clone(), context, count: 0 }
+    }
+
+    fn next_number(&mut self) -> [u8; 8] {
+        self.count += 1;
+        self.count.to_le_bytes()
+    }
+}
+
+impl<S: Write> Frames<S> {
+    fn write(&mut self, message: &impl Serialize) -> io::Result<()> {
+        let json = serde_json::to_vec(message)?;
+        let number = self.next_number();
+        let tag = self.secret.sign(&[&MAGIC, &self.context, &number, &json]);
+        self.stream.write_all(&[&(json.len() as u32).to_le_bytes()[..], &json, &tag].concat())?;
+        self.stream.flush()
+    }
+}
+
+impl<S: Read> Frames<S> {
+    fn read<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        let mut len = [0; 4];
+        self.stream.read_exact(&mut len)?;
+        let len = u32::from_le_bytes(len) as usize;
+        if len > FRAME_LEN_MAX {
+            return Err(io::Error::new(ErrorKind::InvalidData, "it has sent too long a message"));
+        }
+
+        let mut frame = vec![0; len + TAG_LEN];
+        self.stream.read_exact(&mut frame)?;
+        let (json, tag) = frame.split_at(len);
+        let number = self.next_number();
+        if !self.secret.verify(&[&MAGIC, &self.context, &number, json], tag) {
+            let reason = "it has another secret; give all nodes the same --secret-file";
+            return Err(io::Error::new(ErrorKind::InvalidData, reason));
+        }
+        Ok(serde_json::from_slice(json)?)
+    }
+}
+
+/// A TCP connection whose other side knows the secret.
+pub(super) struct Connection {
+    incoming: Frames<TcpStream>,
+    outgoing: Frames<TcpStream>,
+}
+
+impl Connection {
+    /// Authenticates both sides, and returns the greeting of the other.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::InvalidData`] if the other side has another secret, or is another program.
+    pub(super) fn greet(
+        mut stream: TcpStream,
+        secret: &Secret,
+        role: Role,
+        greeting: &Value,
+    ) -> io::Result<(Connection, Value)> {
+        // A dialler is more patient, because a listener may first have to give up on a stranger.
+        let is_dialler = role == Role::Dialler;
+        let timeout = Some(Duration::from_secs(if is_dialler { 10 } else { 4 }));
+        stream.set_nonblocking(false)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(timeout)?;
+        stream.set_write_timeout(timeout)?;
+
+        let own = random_bytes::<NONCE_LEN>()?;
+        stream.write_all(&[&MAGIC[..], &own].concat())?;
+        let mut start = [0; MAGIC.len() + NONCE_LEN];
+        stream.read_exact(&mut start)?;
+        let Some(other) = start.strip_prefix(&MAGIC) else {
+            let reason = "it is not this version of the benchmark; check --join and the programs";
+            return Err(io::Error::new(ErrorKind::InvalidData, reason));
+        };
+
+        let nonces = if is_dialler { [&own, other] } else { [other, &own] }.concat();
+        let mut incoming = Frames::new(stream.try_clone()?, secret, &nonces, !is_dialler);
+        let mut outgoing = Frames::new(stream, secret, &nonces, is_dialler);
+        let answer = if is_dialler {
+            outgoing.write(greeting)?;
+            incoming.read()?
+        } else {
+            // A dialler with another secret cannot verify the reply either, which tells it why.
+            let answer = incoming.read();
+            outgoing.write(if answer.is_ok() { greeting } else { &Value::Null })?;
+            answer?
+        };
+        Ok((Connection { incoming, outgoing }, answer))
+    }
+
+    /// Returns the bare stream, which still has its timeouts.
+    pub(super) fn into_stream(self) -> TcpStream {
+        self.outgoing.stream
+    }
+
+    pub(super) fn into_link(self, name: String) -> io::Result<Link> {
+        self.incoming.stream.set_read_timeout(None)?;
+        let Frames { stream, secret, context, count } = self.outgoing;
+        let outgoing = Frames { stream: Box::new(stream) as Output, secret, context, count };
+        Ok(Link::start(name, self.incoming, outgoing))
+    }
+}
+
+type Output = Box<dyn Write + Send>;
+
+#[derive(Serialize, Deserialize)]
+enum Frame<T> {
+    Heartbeat,
+    Message(T),
+    /// The sender has failed, and sends nothing more.
+    Failure(Failure),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Failure {
+    reason: String,
+    exit_code: u8,
+}
+
+/// Exchanges messages with another process, and notices when that fails, ends or falls silent.
+pub(super) struct Link {
+    /// The other process, in the words of an error message.
+    name: String,
+    outgoing: Arc<Mutex<Frames<Output>>>,
+    inbox: Receiver<Value>,
+    health: Arc<Health>,
+}
+
+#[derive(Default)]
+struct Health {
+    silent_heartbeats: AtomicU32,
+    end: OnceLock<Failure>,
+}
+
+impl Link {
+    /// Connects a parent, which counts as the dialler, and its child.
+    pub(super) fn over_pipes(
+        name: String,
+        role: Role,
+        input: impl Read + Send + 'static,
+        output: impl Write + Send + 'static,
+    ) -> Link {
+        let incoming = Frames::new(input, &no_secret(), &[], role != Role::Dialler);
+        let output: Output = Box::new(output);
+        Link::start(name, incoming, Frames::new(output, &no_secret(), &[], role == Role::Dialler))
+    }
+
+    fn start(
+        name: String,
+        mut incoming: Frames<impl Read + Send + 'static>,
+        outgoing: Frames<Output>,
+    ) -> Link {
+        let (sender, inbox) = mpsc::sync_channel(INBOX_LEN);
+        let link =
+            Link { name, outgoing: Arc::new(outgoing.into()), inbox, health: Arc::default() };
+
+        let health = Arc::clone(&link.health);
+        std::thread::spawn(move || {
+            let failure = loop {
+                match incoming.read() {
+                    Ok(Frame::Heartbeat) => {}
+                    Ok(Frame::Message(message)) => drop(sender.send(message)),
+                    Ok(Frame::Failure(failure)) => break failure,
+                    Err(error) => break Failure::of_connection(&error),
+                }
+                health.silent_heartbeats.store(0, Relaxed);
+            };
+            health.end.get_or_init(|| failure);
+        });
+
+        let health = Arc::clone(&link.health);
+        let outgoing = Arc::downgrade(&link.outgoing);
+        std::thread::spawn(move || {
+            while let Some(()) = outgoing.upgrade().map(|out| write(&out, &Frame::<()>::Heartbeat))
+            {
+                health.silent_heartbeats.fetch_add(1, Relaxed);
+                std::thread::sleep(HEARTBEAT);
+            }
+        });
+        link
+    }
+
+    /// Sends a message. If that fails, the next wait for a message says why.
+    pub(super) fn send(&self, message: &impl Serialize) {
+        write(&self.outgoing, &Frame::Message(message));
+    }
+
+    /// Tells the other process why this one gives up.
+    pub(super) fn fail(&self, error: &Error) {
+        let reason = match error {
+            Error::Interrupted => "interrupted".into(),
+            error => error.to_string(),
+        };
+        let failure = Failure { reason, exit_code: error.exit_code() };
+        write(&self.outgoing, &Frame::<()>::Failure(failure));
+    }
+
+    /// Returns a function that blocks until the other process has failed or ended.
+    pub(super) fn await_end(&self) -> impl FnOnce() + Send + use<> {
+        let health = Arc::clone(&self.health);
+        move || {
+            health.end.wait();
+        }
+    }
+
+    /// Fails if the other process has failed, ended or fallen silent.
+    pub(super) fn check(&self) -> Result<()> {
+        let name = &self.name;
+        if let Some(Failure { reason, exit_code }) = self.health.end.get() {
+            // A node passes on the failure of its child, which already has the node's name.
+            let reason = format!("{name}: {}", reason.trim_start_matches(&format!("{name}: ")));
+            return Err(match *exit_code {
+                EXIT_BAD => Error::Wrong { reason },
+                EXIT_USAGE => Error::Usage { reason },
+                _ => Error::Refused { reason },
+            });
+        }
+
+        if self.health.silent_heartbeats.load(Relaxed) <= SILENT_HEARTBEATS_MAX {
+            return Ok(());
+        }
+        let reason = format!(
+            "{name} has sent nothing for {SILENT_HEARTBEATS_MAX} s; check that it runs and can be \
+             reached, and start all nodes again"
+        );
+        Err(Error::Refused { reason })
+    }
+
+    /// Waits for the next message, as long as `watch` succeeds and the other process is alive.
+    pub(super) fn receive<T: DeserializeOwned>(&self, watch: impl Fn() -> Result<()>) -> Result<T> {
+        let message = loop {
+            // The last message arrives before the end of the connection, so it must be read after.
+            let alive = self.check();
+            match self.inbox.recv_timeout(TICK) {
+                Ok(message) => break message,
+                Err(_) => alive.and_then(|()| watch())?,
+            }
+        };
+
+        serde_json::from_value(message).map_err(|error| Error::Refused {
+            reason: format!(
+                "{} has sent an unreadable message ({error}); run the same build everywhere",
+                self.name
+            ),
+        })
+    }
+}
+
+/// Writes a frame. A broken connection is reported by the thread that reads from it.
+fn write(outgoing: &Mutex<Frames<Output>>, frame: &Frame<impl Serialize>) {
+    let _ = outgoing.lock().expect("writing does not panic").write(frame);
+}
+
+impl Failure {
+    fn of_connection(error: &io::Error) -> Failure {
+        let reason = match error.kind() {
+            ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => "its process has ended".into(),
+            _ => format!("the connection has failed ({error})"),
+        };
+        Failure { reason: format!("{reason}; start the benchmark again"), exit_code: EXIT_CANNOT }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_frame_is_accepted_only_once_in_its_own_connection_and_direction() {
+        let secret = no_secret();
+        let mut outgoing = Frames::new(Vec::new(), &secret, b"nonces", true);
+        outgoing.write(&7).unwrap();
+        let twice = outgoing.stream.repeat(2);
+
+        let mut incoming = Frames::new(&twice[..], &secret, b"nonces", true);
+        assert_eq!(incoming.read::<u8>().unwrap(), 7);
+        assert!(incoming.read::<u8>().is_err());
+
+        let other = Secret::new(b"0123456789abcdef").unwrap();
+        for (secret, nonces, is_from_dialler) in
+            [(&other, b"nonces", true), (&secret, b"others", true), (&secret, b"nonces", false)]
+        {
+            assert!(Frames::new(&twice[..], secret, nonces, is_from_dialler).read::<u8>().is_err());
+        }
+    }
+
+    #[test]
+    fn a_silent_process_ends_the_wait_for_its_reply() {
+        let (input, _never_written) = io::pipe().unwrap();
+        let link = Link::over_pipes("node 2".into(), Role::Dialler, input, io::sink());
+        link.health.silent_heartbeats.store(SILENT_HEARTBEATS_MAX + 1, Relaxed);
+        let error = link.receive::<()>(|| Ok(())).unwrap_err();
+        assert!(error.to_string().starts_with("node 2 has sent nothing"), "{error}");
+    }
+}
