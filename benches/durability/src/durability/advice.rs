@@ -24,7 +24,7 @@ const SYNC_MICROS_MIN: f64 = 8.0;
 const SYNC_P99_MICROS_MAX: f64 = 10_000.0;
 /// Fewer syncs have no 99th percentile.
 const SYNCS_MIN: u64 = 100;
-/// A disk freezes if that takes this share of the time. A single freeze must also last a second.
+/// A disk freezes if that takes this share of the time, or if a single sync lasts for a second.
 const FROZEN_SHARE_MAX: f64 = 0.01;
 const SINGLE_FREEZE_MICROS_MAX: f64 = 1e6;
 /// A store whose operations wait for longer has not kept up with a fixed rate.
@@ -33,6 +33,8 @@ const BEHIND_MICROS_MAX: f64 = 1e6;
 const SMALL_WRITE_BYTES: u64 = 2 << 10;
 /// A sync of writes from this size mostly waits for their transfer, which more threads only share.
 const LARGE_WRITE_BYTES: u64 = 64 << 10;
+/// The transfer of a large sync may take this many times as long as the bandwidth suggests.
+const TRANSFER_MARGIN: f64 = 2.0;
 /// From this share of reads, a load grows with threads and processors as reads do.
 const MOSTLY_READS_PERCENT: u64 = 95;
 /// A smaller share of waiting for a processor is not worth mentioning.
@@ -68,8 +70,10 @@ impl Verdict {
         } else if alone.p99_us > SYNC_P99_MICROS_MAX && !load.is_some_and(is_always_slow) {
             let is_certain = !is_busy || alone.p50_us > SYNC_P99_MICROS_MAX;
             Verdict::too_slow(is_certain, &too_long(alone.p50_us, alone.p99_us))
-        } else if let Some(verdict) = load.and_then(|load| Verdict::against(load, is_busy)) {
+        } else if let Some(verdict) = load.and_then(|load| Verdict::against(load, disk, is_busy)) {
             verdict
+        } else if alone.slowest_us >= SINGLE_FREEZE_MICROS_MAX {
+            Verdict::too_slow(!is_busy, &format!("one sync took {}", duration(alone.slowest_us)))
         } else if measured < SYNCS_MIN {
             let start = "The run was too short to tell whether this disk suits a WAL";
             verdict(None, format!("{start}: it timed only {measured} syncs, so raise --seconds."))
@@ -87,30 +91,13 @@ impl Verdict {
     }
 
     /// Returns the verdict if the syncs of a load are not good enough.
-    fn against(load: &Syncs, is_busy: bool) -> Option<Verdict> {
-        let is_slow = load.p99_us > SYNC_P99_MICROS_MAX;
-        let freezes = load.frozen_share >= FROZEN_SHARE_MAX
-            && (load.freezes > 1 || load.slowest_us >= SINGLE_FREEZE_MICROS_MAX);
-        if !is_slow && !freezes {
-            return None;
+    fn against(load: &Syncs, disk: &DiskLimit, is_busy: bool) -> Option<Verdict> {
+        if let Some(reason) = find_fault(load, transfer_micros(load, disk)) {
+            return Some(Verdict::too_slow(!is_busy || is_always_slow(load), &reason));
         }
-
-        let reason = if is_slow {
-            format!("under the load, {}", too_long(load.p50_us, load.p99_us))
-        } else {
-            format!(
-                "under the load, it froze for {} of the time, in syncs of {} to {}",
-                percent(load.frozen_share),
-                duration(FREEZE_MICROS),
-                duration(load.slowest_us),
-            )
-        };
-        if load.mean_bytes >= LARGE_WRITE_BYTES as f64 {
-            let start =
-                "The syncs of this load are too large to tell whether this disk suits a WAL";
-            return Some(Verdict { suits_wal: None, sentence: format!("{start}: {reason}.") });
-        }
-        Some(Verdict::too_slow(!is_busy || is_always_slow(load), &reason))
+        let reason = find_fault(load, 0.0)?;
+        let start = "The syncs of this load are too large to tell whether this disk suits a WAL";
+        Some(Verdict { suits_wal: None, sentence: format!("{start}: {reason}.") })
     }
 
     fn too_slow(is_certain: bool, reason: &str) -> Verdict {
@@ -121,6 +108,36 @@ impl Verdict {
         };
         Verdict { suits_wal, sentence: format!("{start}: {reason}.") }
     }
+}
+
+/// Says why the syncs of a load are not good enough, if each may take `excused_us` longer.
+fn find_fault(load: &Syncs, excused_us: f64) -> Option<String> {
+    let slowest_us = load.slowest_us - excused_us;
+    let freezes_often = load.freezes > 1 && load.frozen_share >= FROZEN_SHARE_MAX;
+    let fault = if load.p99_us - excused_us > SYNC_P99_MICROS_MAX {
+        too_long(load.p50_us, load.p99_us)
+    } else if freezes_often && slowest_us >= FREEZE_MICROS {
+        format!(
+            "it froze for {} of the time, in syncs of {} to {}",
+            percent(load.frozen_share),
+            duration(FREEZE_MICROS),
+            duration(load.slowest_us),
+        )
+    } else if slowest_us >= SINGLE_FREEZE_MICROS_MAX {
+        format!("it froze for {} in one sync", duration(load.slowest_us))
+    } else {
+        return None;
+    };
+    Some(format!("under the load, {fault}"))
+}
+
+/// Returns the part of a large sync that its transfer can explain. All syncs in flight share the
+/// bandwidth. For example, 8 syncs of 1 MB at 100 MB/s give `2 * 8 * 10 ms = 160 ms`.
+fn transfer_micros(load: &Syncs, disk: &DiskLimit) -> f64 {
+    if load.mean_bytes < LARGE_WRITE_BYTES as f64 {
+        return 0.0;
+    }
+    TRANSFER_MARGIN * disk.depth as f64 * load.mean_bytes / disk.bytes_per_s * 1e6
 }
 
 /// Returns whether most syncs are slow although they are small, which no other load explains.
@@ -399,6 +416,7 @@ mod tests {
         DiskLimit {
             serial: Speed { p50_us, p99_us, ..Speed::default() },
             bytes_per_s: 100e6,
+            depth: 8,
             timeline: vec![Interval {
                 seconds: 1.0,
                 operations,
@@ -476,5 +494,29 @@ mod tests {
                 Verdict::of(&Machine::default(), &disk(138.0, 400.0, 1000), Some(&load), &others);
             assert_eq!(verdict.suits_wal, expected, "{}", verdict.sentence);
         }
+    }
+
+    /// Regression: a disk passed with one freeze of 5 s in 600 s, and large syncs excused any freeze.
+    #[test]
+    fn a_long_sync_fails_the_disk_unless_its_transfer_explains_it() {
+        let judge = |disk: &DiskLimit, load: Option<&Syncs>| {
+            Verdict::of(&Machine::default(), disk, load, &OtherLoad::default())
+        };
+        let mut disk = disk(138.0, 400.0, 1000);
+        for (mean_bytes, slowest_us, freezes, frozen_share, expected) in [
+            (4096.0, 5e6, 1, 0.008, Some(false)),
+            (65_536.0, 5e6, 1, 0.008, Some(false)),
+            (65_536.0, 500e3, 20, 0.5, Some(false)),
+            (1e6, 5e6, 1, 0.008, Some(false)),
+            (1e6, 150e3, 20, 0.5, None),
+        ] {
+            let load = Syncs { mean_bytes, slowest_us, freezes, frozen_share, ..Syncs::default() };
+            let verdict = judge(&disk, Some(&load));
+            assert_eq!(verdict.suits_wal, expected, "{}", verdict.sentence);
+            assert!(verdict.sentence.contains(&duration(slowest_us)), "{}", verdict.sentence);
+        }
+
+        disk.serial.slowest_us = 2e6;
+        assert_eq!(judge(&disk, None).suits_wal, Some(false));
     }
 }
