@@ -16,7 +16,7 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -30,6 +30,12 @@ const MAGIC: [u8; 8] = *b"SLBENCH1";
 const NONCE_LEN: usize = 16;
 const TAG_LEN: usize = 32;
 const FRAME_LEN_MAX: usize = 4 << 20;
+/// The limit on the first frame, which anyone can send. A greeting with seven nodes has under 3 KiB.
+const GREETING_LEN_MAX: usize = 16 << 10;
+/// The time for a whole greeting. A dialler is more patient, because a listener may first have to
+/// give up on a stranger.
+const LISTENER_TIMEOUT: Duration = Duration::from_secs(4);
+const DIALLER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each side has at most one request or reply on its way.
 const INBOX_LEN: usize = 4;
 const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -89,10 +95,14 @@ impl<S: Write> Frames<S> {
 
 impl<S: Read> Frames<S> {
     fn read<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        self.read_at_most(FRAME_LEN_MAX)
+    }
+
+    fn read_at_most<T: DeserializeOwned>(&mut self, len_max: usize) -> io::Result<T> {
         let mut len = [0; 4];
         self.stream.read_exact(&mut len)?;
         let len = u32::from_le_bytes(len) as usize;
-        if len > FRAME_LEN_MAX {
+        if len > len_max {
             return Err(io::Error::new(ErrorKind::InvalidData, "it has sent too long a message"));
         }
 
@@ -105,6 +115,23 @@ impl<S: Read> Frames<S> {
             return Err(io::Error::new(ErrorKind::InvalidData, reason));
         }
         Ok(serde_json::from_slice(json)?)
+    }
+}
+
+/// Reads until a deadline. The timeout of a socket alone would start again with each byte.
+struct DeadlineReader {
+    stream: TcpStream,
+    deadline: Instant,
+}
+
+impl Read for DeadlineReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Err(ErrorKind::TimedOut.into());
+        }
+        self.stream.set_read_timeout(Some(left))?;
+        self.stream.read(buffer)
     }
 }
 
@@ -121,40 +148,54 @@ impl Connection {
     ///
     /// [`ErrorKind::InvalidData`] if the other side has another secret, or is another program.
     pub(super) fn greet(
+        stream: TcpStream,
+        secret: &Secret,
+        role: Role,
+        greeting: &Value,
+    ) -> io::Result<(Connection, Value)> {
+        let timeout = if role == Role::Dialler { DIALLER_TIMEOUT } else { LISTENER_TIMEOUT };
+        Connection::greet_within(timeout, stream, secret, role, greeting)
+    }
+
+    fn greet_within(
+        timeout: Duration,
         mut stream: TcpStream,
         secret: &Secret,
         role: Role,
         greeting: &Value,
     ) -> io::Result<(Connection, Value)> {
-        // A dialler is more patient, because a listener may first have to give up on a stranger.
         let is_dialler = role == Role::Dialler;
-        let timeout = Some(Duration::from_secs(if is_dialler { 10 } else { 4 }));
+        let deadline = Instant::now() + timeout;
+        let mut reader = DeadlineReader { stream: stream.try_clone()?, deadline };
         stream.set_nonblocking(false)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(timeout)?;
-        stream.set_write_timeout(timeout)?;
+        stream.set_write_timeout(Some(timeout))?;
 
         let own = random_bytes::<NONCE_LEN>()?;
         stream.write_all(&[&MAGIC[..], &own].concat())?;
         let mut start = [0; MAGIC.len() + NONCE_LEN];
-        stream.read_exact(&mut start)?;
+        reader.read_exact(&mut start)?;
         let Some(other) = start.strip_prefix(&MAGIC) else {
             let reason = "it is not this version of the benchmark; check --join and the programs";
             return Err(io::Error::new(ErrorKind::InvalidData, reason));
         };
 
         let nonces = if is_dialler { [&own, other] } else { [other, &own] }.concat();
-        let mut incoming = Frames::new(stream.try_clone()?, secret, &nonces, !is_dialler);
+        let mut incoming = Frames::new(reader, secret, &nonces, !is_dialler);
         let mut outgoing = Frames::new(stream, secret, &nonces, is_dialler);
         let answer = if is_dialler {
             outgoing.write(greeting)?;
-            incoming.read()?
+            incoming.read_at_most(GREETING_LEN_MAX)?
         } else {
             // A dialler with another secret cannot verify the reply either, which tells it why.
-            let answer = incoming.read();
+            let answer = incoming.read_at_most(GREETING_LEN_MAX);
             outgoing.write(if answer.is_ok() { greeting } else { &Value::Null })?;
             answer?
         };
+
+        let Frames { stream: reader, secret, context, count } = incoming;
+        reader.stream.set_read_timeout(Some(timeout))?;
+        let incoming = Frames { stream: reader.stream, secret, context, count };
         Ok((Connection { incoming, outgoing }, answer))
     }
 
@@ -361,5 +402,37 @@ mod tests {
         link.health.silent_heartbeats.store(SILENT_HEARTBEATS_MAX + 1, Relaxed);
         let error = link.receive::<()>(|| Ok(())).unwrap_err();
         assert!(error.to_string().starts_with("node 2 has sent nothing"), "{error}");
+    }
+
+    /// Regression: a stranger who trickled bytes kept a node waiting past `--join-timeout`.
+    #[test]
+    fn a_greeting_that_trickles_or_is_long_is_given_up() {
+        for (len, timeout_ms, expected) in [
+            (1000, 200, &[ErrorKind::TimedOut, ErrorKind::WouldBlock][..]),
+            (GREETING_LEN_MAX as u32 + 1, 10_000, &[ErrorKind::InvalidData]),
+        ] {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let mut stranger = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+            stranger
+                .write_all(&[&MAGIC[..], &[0; NONCE_LEN], &len.to_le_bytes()].concat())
+                .unwrap();
+            std::thread::spawn(move || {
+                while stranger.write_all(&[0]).is_ok() {
+                    std::thread::sleep(Duration::from_millis(10));
+                }
+            });
+
+            let (stream, _) = listener.accept().unwrap();
+            let timeout = Duration::from_millis(timeout_ms);
+            let greeted = Connection::greet_within(
+                timeout,
+                stream,
+                &no_secret(),
+                Role::Listener,
+                &Value::Null,
+            );
+            let error = greeted.err().unwrap();
+            assert!(expected.contains(&error.kind()), "{error}");
+        }
     }
 }
