@@ -4,8 +4,12 @@
 //!
 //! ```text
 //! disk    = max(1.5 * time of a sync * share of writes, busy share of the disk * latency)
-//! network = round trip to the leader + bytes of the load / bandwidth * latency
+//! network = round trip to the leader + busy share of the link * latency
 //! ```
+//!
+//! The busy share of a link is `bytes of the load / bandwidth`, or that of the leader's interface
+//! if that is higher. The interface carries a copy of the load for each follower. Links are measured
+//! one at a time, so its bandwidth is taken to be that of the leader's fastest link.
 //!
 //! A write waits for its own sync, and on average for half of the one before. The *latency* is the
 //! mean time of a call. A resource that is busy for 90% of the time accounts for 90% of it, because
@@ -187,14 +191,29 @@ fn network(cluster: &Cluster, demand: &Demand, leader: usize, node: usize) -> Co
         return Cost { cause: Cause::Network, node, micros: 0.0, evidence: String::new() };
     };
     let ends = format!("nodes {} and {}", cluster.nodes[leader].name, cluster.nodes[node].name);
-    let transfer_us = demand.bytes_per_s / link.bytes_per_s * demand.latency_us;
+    let link_share = demand.bytes_per_s / link.bytes_per_s;
 
-    let evidence = if transfer_us > link.round_trip_us {
+    // A follower behind a narrow link takes no more from the interface than that link carries.
+    let links = (0..cluster.nodes.len()).filter_map(|follower| cluster.link(leader, follower));
+    let rates = links.map(|link| link.bytes_per_s);
+    let uplink_rate = rates.clone().fold(0.0, f64::max);
+    let sent_rate: f64 = rates.map(|rate| rate.min(demand.bytes_per_s)).sum();
+    let uplink_share = (sent_rate / uplink_rate).min(1.0);
+    let transfer_us = link_share.max(uplink_share) * demand.latency_us;
+
+    let evidence = if transfer_us <= link.round_trip_us {
+        format!("a round trip between {ends} takes {}", duration(link.round_trip_us))
+    } else if uplink_share > link_share {
+        format!(
+            "node {} sends {}/s to all followers together while its fastest link carries {}/s",
+            cluster.nodes[leader].name,
+            bytes(sent_rate as u64),
+            bytes(uplink_rate as u64),
+        )
+    } else {
         let [offered, needed] =
             [link.bytes_per_s, demand.bytes_per_s].map(|rate| bytes(rate as u64));
         format!("the link between {ends} carries {offered}/s while the load needs {needed}/s")
-    } else {
-        format!("a round trip between {ends} takes {}", duration(link.round_trip_us))
     };
     Cost { cause: Cause::Network, node, micros: link.round_trip_us + transfer_us, evidence }
 }
@@ -287,5 +306,28 @@ mod tests {
             let found: Vec<_> = found.iter().map(|slow| (slow.cause, slow.node)).collect();
             assert_eq!(found, slow, "case {number}");
         }
+    }
+
+    /// Regression: an uplink that two followers saturated counted as half busy.
+    #[test]
+    fn the_followers_share_the_uplink_of_the_leader() {
+        let mut cluster = cluster();
+        cluster.nodes[0].load.busiest_thread_share = 0.7;
+        narrow(&mut cluster, 0);
+        let demand = Demand {
+            latency_us: 100e3,
+            ops_per_s: 4000.0,
+            write_share: 1.0,
+            bytes_per_s: 0.53e6,
+            thread_share: 0.05,
+            fetch_share: 0.0,
+            keeps_rate: false,
+        };
+        assert_eq!(find(&cluster, &demand).0.cause, Cause::Processors);
+
+        narrow(&mut cluster, 1);
+        let (limit, _) = find(&cluster, &demand);
+        assert_eq!(limit.cause, Cause::Network, "{}", limit.sentence);
+        assert!(limit.sentence.contains("all followers"), "{}", limit.sentence);
     }
 }
