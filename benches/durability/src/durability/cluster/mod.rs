@@ -75,6 +75,7 @@ pub(super) fn run(
     baseline: Option<Baseline>,
 ) -> Result<Option<Results>> {
     let flags = &args.nodes;
+    let load_time = Duration::from_secs(settings.seconds);
     let setup = |names: &[String], addresses: &[String], secret_file: &Option<_>, index| Setup {
         name: String::clone(&names[index]),
         dir: session.dir().into(),
@@ -100,7 +101,7 @@ pub(super) fn run(
 
         let mut nodes = vec![Node::Local(own)];
         nodes.extend(joiner.dial_others()?.into_iter().map(Node::Remote));
-        Coordinator { session, names: flags.join.clone(), nodes }
+        Coordinator { session, names: flags.join.clone(), nodes, load_time }
     } else {
         let count = flags.count().expect("the nodes are given");
         let names: Vec<_> = (1..=count).map(|number| number.to_string()).collect();
@@ -108,7 +109,7 @@ pub(super) fn run(
         let secret_file = Some(write_secret(session)?);
         let start = |index| Process::start(setup(&names, &addresses, &secret_file, index));
         let nodes = (0..count).map(|index| start(index).map(Node::Local)).collect::<Result<_>>()?;
-        Coordinator { session, names, nodes }
+        Coordinator { session, names, nodes, load_time }
     };
 
     let (cluster, row) =
@@ -148,6 +149,7 @@ struct Coordinator<'a> {
     session: &'a Session,
     names: Vec<String>,
     nodes: Vec<Node>,
+    load_time: Duration,
 }
 
 impl Coordinator<'_> {
@@ -173,7 +175,7 @@ impl Coordinator<'_> {
         let row = self.call(0, &Request::Run)?;
         let activities: Vec<Activity> = self.call_all(&Request::Collect)?;
 
-        let catch_up = self.measure_catch_up(Duration::from_secs(settings.seconds))?;
+        let catch_up = self.measure_catch_up()?;
         let failover = self.measure_failover()?;
         self.finish()?;
 
@@ -208,20 +210,22 @@ impl Coordinator<'_> {
         Ok(())
     }
 
-    fn measure_catch_up(&mut self, load_time: Duration) -> Result<CatchUp> {
+    fn measure_catch_up(&mut self) -> Result<CatchUp> {
         let (leader, _) = self.find_leader()?;
         let node = (1..self.nodes.len()).rfind(|node| *node != leader).expect("there are three");
         self.session.announce(format!("stopping and restarting node {}", self.names[node]));
 
         self.call::<()>(node, &Request::Kill)?;
-        let time = STOPPED_TIME_MAX.min(load_time / STOPPED_TIME_DIVISOR);
+        let time = STOPPED_TIME_MAX.min(self.load_time / STOPPED_TIME_DIVISOR);
         self.call::<()>(0, &Request::Write { time })?;
         let missed_bytes = self.lag_of(node)?;
 
-        self.call::<()>(node, &Request::Open)?;
+        // The replica can receive log before it replies, so the clock must already run.
         let start = Instant::now();
+        self.call::<()>(node, &Request::Open)?;
+        let deadline = Instant::now() + CATCH_UP_TIME_MAX;
         let mut left_bytes = missed_bytes;
-        while left_bytes > 0 && start.elapsed() < CATCH_UP_TIME_MAX {
+        while left_bytes > 0 && Instant::now() < deadline {
             std::thread::sleep(POLL);
             left_bytes = self.lag_of(node)?;
         }
@@ -311,5 +315,60 @@ impl Coordinator<'_> {
             let mut others = self.nodes.iter().enumerate().filter(|(other, _)| *other != node);
             others.try_for_each(|(_, other)| other.link().check())
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::link::{Link, Role};
+    use super::*;
+
+    /// Returns a coordinator of three nodes that reply with `answer`.
+    fn scripted(
+        session: &Session,
+        answer: impl Fn(Request) -> Value + Clone + Send + 'static,
+    ) -> Coordinator<'_> {
+        let start = |name: &String| {
+            let (requests, request_writer) = std::io::pipe().unwrap();
+            let (replies, reply_writer) = std::io::pipe().unwrap();
+            let parent = Link::over_pipes("parent".into(), Role::Listener, requests, reply_writer);
+            let answer = answer.clone();
+            std::thread::spawn(move || {
+                while let Ok(request) = parent.receive(|| Ok(())) {
+                    parent.send(&answer(request));
+                }
+            });
+            let name = format!("node {name}");
+            Node::Remote(Link::over_pipes(name, Role::Dialler, replies, request_writer))
+        };
+        let names = Vec::from(["a", "b", "c"].map(String::from));
+        let nodes = names.iter().map(start).collect();
+        Coordinator { session, names, nodes, load_time: Duration::from_secs(600) }
+    }
+
+    /// Regression: log that arrived before the reply to `Open` seemed to take no time.
+    #[test]
+    fn the_time_of_a_catch_up_includes_opening_the_replica() {
+        const OPEN_TIME: Duration = Duration::from_millis(200);
+        let session = Session::within(&std::env::temp_dir()).unwrap();
+        let lag = std::sync::Arc::new(std::sync::Mutex::new(1000));
+        let answer = move |request| match request {
+            Request::View => {
+                let lag_bytes = vec![(1, 0), (2, *lag.lock().unwrap())];
+                json!(View { leader: Some(0), voters: 3, lag_bytes })
+            }
+            Request::Open => {
+                std::thread::sleep(OPEN_TIME);
+                *lag.lock().unwrap() = 0;
+                Value::Null
+            }
+            _ => Value::Null,
+        };
+
+        let catch_up = scripted(&session, answer).measure_catch_up().unwrap();
+        assert_eq!((catch_up.missed_bytes, catch_up.left_bytes), (1000, 0));
+        assert!(catch_up.bytes_per_s <= 1000.0 / OPEN_TIME.as_secs_f64(), "{catch_up:?}");
     }
 }

@@ -59,7 +59,7 @@ pub(super) struct CatchUp {
     pub missed_bytes: u64,
     /// More than 0 if the time ran out.
     pub left_bytes: u64,
-    /// The time from when it had opened its store until it had synced the missed log.
+    /// The time from when it began to open its store until it had synced the missed log.
     pub seconds: f64,
     pub bytes_per_s: f64,
 }
