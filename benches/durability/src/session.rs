@@ -5,12 +5,13 @@
 //! on a full disk. After any other failure it is kept for inspection.
 //!
 //! A thread that waits for a hung disk cannot notice an interrupt. Another thread therefore ends
-//! the process if the run has not stopped by itself some time after the signal.
+//! the process if the run has not stopped by itself some time after the signal, or after a node of
+//! a replicated run has failed.
 
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
@@ -50,6 +51,9 @@ pub(crate) struct Session {
     bar: ProgressBar,
     watcher: RefCell<Watcher>,
     is_kept: Cell<bool>,
+    /// Tells [`exit_if_hung`] why the run is stopping.
+    #[cfg_attr(not(feature = "replicated"), expect(dead_code, reason = "only nodes use it"))]
+    stopping: Sender<String>,
 }
 
 impl Session {
@@ -61,7 +65,7 @@ impl Session {
     ) -> Result<T> {
         let parent = common.dir();
         let temp = temp_dir(Some(&parent), "bench").map_err(explain_parent)?;
-        let (_running, ended) = mpsc::channel();
+        let (running, ended) = mpsc::channel();
         let dir = temp.path().to_owned();
         std::thread::spawn(move || exit_if_hung(&ended, &dir));
 
@@ -82,6 +86,7 @@ impl Session {
             // The bar goes to standard error, so it does not disturb JSON that is saved to a file.
             bar: progress_bar(false),
             watcher: RefCell::new(Watcher::new(temp.path())),
+            stopping: running.clone(),
             is_kept: Cell::new(false),
         };
         if !session.bar.is_hidden() {
@@ -108,6 +113,7 @@ impl Session {
             free_bytes_min: LEFT_FREE_MIN,
             bar: ProgressBar::hidden(),
             watcher: RefCell::new(Watcher::new(dir)),
+            stopping: mpsc::channel().0,
             is_kept: Cell::new(false),
         })
     }
@@ -119,6 +125,15 @@ impl Session {
     /// Returns the space that was free at the start.
     pub(crate) fn free_bytes(&self) -> u64 {
         self.free_bytes
+    }
+
+    /// Ends the process with `error` if a hung disk keeps the run from cleaning up after it.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn limit_cleanup(&self, error: &Error) {
+        // Other errors may need the directory, which the watching thread would remove.
+        if let Error::Refused { reason } = error {
+            let _ = self.stopping.send(reason.clone());
+        }
     }
 
     /// Keeps the directory, because a result was bad.
@@ -191,16 +206,23 @@ impl Session {
     }
 }
 
-/// Ends the process if the run has not `ended` soon after an interrupt.
-fn exit_if_hung(ended: &Receiver<()>, dir: &Path) {
-    let outlasts = |time| ended.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
-    while interrupt::check().is_ok() {
-        if !outlasts(TICK) {
-            return;
+/// Ends the process if the run has not `ended` soon after an interrupt, or after it has sent a
+/// reason to stop. The channel closes at the end of the run.
+fn exit_if_hung(ended: &Receiver<String>, dir: &Path) {
+    let reason = loop {
+        match ended.recv_timeout(TICK) {
+            Ok(reason) => break reason,
+            Err(RecvTimeoutError::Disconnected) => return,
+            Err(_) if interrupt::check().is_err() => break "interrupted".into(),
+            Err(_) => {}
         }
-    }
-    if !outlasts(STOP_TIME_MAX) {
-        return;
+    };
+    loop {
+        match ended.recv_timeout(STOP_TIME_MAX) {
+            Ok(_) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
+            Err(RecvTimeoutError::Timeout) => break,
+        }
     }
 
     // Removing the files can hang too.
@@ -212,7 +234,7 @@ fn exit_if_hung(ended: &Receiver<()>, dir: &Path) {
         _ => format!("once the disk responds, run: rm -r {}", quoted(dir)),
     };
     print_error(format_args!(
-        "strandline bench: interrupted; the run did not stop, so its disk may hang; {files}"
+        "strandline bench: {reason}; the run did not stop, so its disk may hang; {files}"
     ));
     std::process::exit(EXIT_CANNOT.into());
 }
@@ -282,6 +304,7 @@ mod tests {
             free_bytes_min: u64::MAX,
             bar: ProgressBar::hidden(),
             watcher: RefCell::new(Watcher::new(Path::new("/"))),
+            stopping: mpsc::channel().0,
             is_kept: Cell::new(false),
         };
         let error = session.classify(Error::EarlyExit { output: String::new() });

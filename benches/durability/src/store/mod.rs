@@ -101,6 +101,15 @@ impl<'a> Store<'a> {
 
     /// Writes the records that exist before the workload starts, and lets the store settle.
     pub(crate) fn preload(&mut self, workload: &Workload) -> Result<()> {
+        self.preload_reporting(workload, || {})
+    }
+
+    /// Like [`Store::preload`], and calls `on_progress` whenever the work has advanced.
+    pub(crate) fn preload_reporting(
+        &mut self,
+        workload: &Workload,
+        on_progress: impl Fn(),
+    ) -> Result<()> {
         if workload.keys == 0 {
             return Ok(());
         }
@@ -112,13 +121,15 @@ impl<'a> Store<'a> {
             self.session.check()?;
             let numbers = first..workload.keys.min(first + batch_len);
             executor.preload(&self.blocking(), numbers)?;
+            on_progress();
         }
-        self.settle()?;
+        self.settle(&on_progress)?;
 
         // Fill the block cache, or the first round would pay for all misses.
         let warm = if workload.has_reads() { WARM_BYTES_MAX / workload.record_bytes() } else { 0 };
         for number in 0..workload.keys.min(warm) {
             if number.is_multiple_of(READS_PER_CHECK) {
+                on_progress();
                 self.session.check()?;
             }
             executor.warm(&self.blocking(), number)?;
@@ -127,7 +138,7 @@ impl<'a> Store<'a> {
     }
 
     /// Finishes the background work of the preload, so that the first round does not pay for it.
-    fn settle(&mut self) -> Result<()> {
+    fn settle(&mut self, on_progress: impl Fn()) -> Result<()> {
         // Closing writes the memtable to a table. Replicas stay open, to keep their leader.
         if let [dir] = &self.dirs[..] {
             self.replicas.remove(0).close()?;
@@ -135,12 +146,18 @@ impl<'a> Store<'a> {
         }
 
         self.session.describe("waiting for compactions".into());
+        let mut last_debt = 0;
         loop {
             std::thread::sleep(COMPACTION_POLL);
             self.session.check()?;
-            if self.leader().statistics()?.debt_bytes == 0 {
+            let debt = self.leader().statistics()?.debt_bytes;
+            if debt == 0 {
                 return Ok(());
             }
+            if debt != last_debt {
+                on_progress();
+            }
+            last_debt = debt;
         }
     }
 

@@ -217,6 +217,8 @@ type Output = Box<dyn Write + Send>;
 #[derive(Serialize, Deserialize)]
 enum Frame<T> {
     Heartbeat,
+    /// A long step has advanced.
+    Progress,
     Message(T),
     /// The sender has failed, and sends nothing more.
     Failure(Failure),
@@ -240,6 +242,8 @@ pub(super) struct Link {
 #[derive(Default)]
 struct Health {
     silent_heartbeats: AtomicU32,
+    /// The heartbeats since this side sent a message, or the other side reported progress.
+    waited_heartbeats: AtomicU32,
     end: OnceLock<Failure>,
 }
 
@@ -270,6 +274,7 @@ impl Link {
             let failure = loop {
                 match incoming.read() {
                     Ok(Frame::Heartbeat) => {}
+                    Ok(Frame::Progress) => health.waited_heartbeats.store(0, Relaxed),
                     Ok(Frame::Message(message)) => drop(sender.send(message)),
                     Ok(Frame::Failure(failure)) => break failure,
                     Err(error) => break Failure::of_connection(&error),
@@ -285,6 +290,7 @@ impl Link {
             while let Some(()) = outgoing.upgrade().map(|out| write(&out, &Frame::<()>::Heartbeat))
             {
                 health.silent_heartbeats.fetch_add(1, Relaxed);
+                health.waited_heartbeats.fetch_add(1, Relaxed);
                 std::thread::sleep(HEARTBEAT);
             }
         });
@@ -293,7 +299,33 @@ impl Link {
 
     /// Sends a message. If that fails, the next wait for a message says why.
     pub(super) fn send(&self, message: &impl Serialize) {
+        self.health.waited_heartbeats.store(0, Relaxed);
         write(&self.outgoing, &Frame::Message(message));
+    }
+
+    /// Restarts the time that the other process allows for the current step.
+    pub(super) fn report_progress(&self) {
+        write(&self.outgoing, &Frame::<()>::Progress);
+    }
+
+    /// Fails if `time_max` has passed since the last request or report of progress. Heartbeats have
+    /// their own thread, so they continue while a step hangs.
+    pub(super) fn check_progress(&self, step: &str, time_max: Duration) -> Result<()> {
+        if HEARTBEAT * self.health.waited_heartbeats.load(Relaxed) <= time_max {
+            return Ok(());
+        }
+        let reason = format!(
+            "{} did not finish {step} within {} s; check that the disks of all nodes respond, and \
+             start all nodes again",
+            self.name,
+            time_max.as_secs(),
+        );
+        Err(Error::Refused { reason })
+    }
+
+    #[cfg(test)]
+    pub(super) fn pretend_to_wait(&self, time: Duration) {
+        self.health.waited_heartbeats.store(time.div_duration_f64(HEARTBEAT) as u32, Relaxed);
     }
 
     /// Tells the other process why this one gives up.
@@ -434,5 +466,20 @@ mod tests {
             let error = greeted.err().unwrap();
             assert!(expected.contains(&error.kind()), "{error}");
         }
+    }
+
+    #[test]
+    fn progress_restarts_the_time_of_a_step() {
+        let (input, output) = io::pipe().unwrap();
+        let parent = Link::over_pipes("node 1".into(), Role::Dialler, input, io::sink());
+        let child = Link::over_pipes("parent".into(), Role::Listener, io::empty(), output);
+        let time_max = Duration::from_secs(300);
+        parent.pretend_to_wait(2 * time_max);
+        assert!(parent.check_progress("loading", time_max).is_err());
+
+        child.report_progress();
+        child.send(&());
+        parent.receive::<()>(|| Ok(())).unwrap();
+        parent.check_progress("loading", time_max).unwrap();
     }
 }

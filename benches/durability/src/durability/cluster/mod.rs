@@ -64,6 +64,9 @@ const LEAD_WAIT: Duration = Duration::from_millis(300);
 const STOPPED_TIME_MAX: Duration = Duration::from_secs(5);
 const STOPPED_TIME_DIVISOR: u32 = 3;
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(20);
+/// A step hangs if it takes this much longer than planned, or reports no progress for this long.
+/// A shorter stall must not end the run, because the results should show it.
+const STEP_MARGIN: Duration = Duration::from_secs(300);
 /// The writes run for this long before the leader is killed.
 const FAILOVER_WARM_UP: Duration = Duration::from_millis(200);
 
@@ -91,11 +94,12 @@ pub(super) fn run(
         let addresses = flags.join.iter().map(|node| join::replica_address(node));
         let addresses = addresses.collect::<Result<Vec<_>>>()?;
         let index = flags.join.iter().position(|node| node == listen).expect("checked before");
-        let own = Process::start(setup(&flags.join, &addresses, &flags.secret_file, index))?;
+        let mut own = Process::start(setup(&flags.join, &addresses, &flags.secret_file, index))?;
         if index > 0 {
             let first = joiner.accept_first(listen)?;
-            return node::relay(session, &first, own)
+            return node::relay(session, &first, &mut own)
                 .inspect_err(|error| first.fail(error))
+                .inspect_err(|error| session.limit_cleanup(error))
                 .map(|()| None);
         }
 
@@ -288,6 +292,7 @@ impl Coordinator<'_> {
 
     /// Tells the other commands why the run has ended.
     fn fail(&self, error: &Error) {
+        self.session.limit_cleanup(error);
         for node in &self.nodes {
             if let Node::Remote(link) = node {
                 link.fail(error);
@@ -297,7 +302,7 @@ impl Coordinator<'_> {
 
     fn call<T: DeserializeOwned>(&mut self, node: usize, request: &Request) -> Result<T> {
         self.nodes[node].send(request)?;
-        self.receive(node)
+        self.receive(node, request)
     }
 
     /// Lets all nodes work on a request at the same time.
@@ -305,13 +310,16 @@ impl Coordinator<'_> {
         for node in &mut self.nodes {
             node.send(request)?;
         }
-        (0..self.nodes.len()).map(|node| self.receive(node)).collect()
+        (0..self.nodes.len()).map(|node| self.receive(node, request)).collect()
     }
 
-    /// Waits for a reply. The failure of any node ends the wait.
-    fn receive<T: DeserializeOwned>(&self, node: usize) -> Result<T> {
-        self.nodes[node].link().receive(|| {
+    /// Waits for a reply. The failure of any node ends the wait, and so does a step that hangs.
+    fn receive<T: DeserializeOwned>(&self, node: usize, request: &Request) -> Result<T> {
+        let link = self.nodes[node].link();
+        let time_max = request.planned_time(self.load_time) + STEP_MARGIN;
+        link.receive(|| {
             self.session.check()?;
+            link.check_progress(request.step(), time_max)?;
             let mut others = self.nodes.iter().enumerate().filter(|(other, _)| *other != node);
             others.try_for_each(|(_, other)| other.link().check())
         })
@@ -370,5 +378,18 @@ mod tests {
         let catch_up = scripted(&session, answer).measure_catch_up().unwrap();
         assert_eq!((catch_up.missed_bytes, catch_up.left_bytes), (1000, 0));
         assert!(catch_up.bytes_per_s <= 1000.0 / OPEN_TIME.as_secs_f64(), "{catch_up:?}");
+    }
+
+    /// Regression: a node whose disk hung still sent heartbeats, so all commands waited for ever.
+    #[test]
+    fn a_step_that_hangs_ends_the_run_and_is_named() {
+        let session = Session::within(&std::env::temp_dir()).unwrap();
+        let coordinator = scripted(&session, |_| Value::Null);
+        coordinator.nodes[1].link().pretend_to_wait(coordinator.load_time + 2 * STEP_MARGIN);
+        let error = coordinator.receive::<()>(1, &Request::Run).unwrap_err().to_string();
+        assert!(
+            error.starts_with("node b did not finish running the load within 900 s"),
+            "{error}"
+        );
     }
 }

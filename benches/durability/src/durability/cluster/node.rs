@@ -5,6 +5,7 @@
 
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use strandline_cli_common::error::{Error, Result};
@@ -12,6 +13,10 @@ use strandline_cli_common::error::{Error, Result};
 use super::link::{Link, Role};
 use super::replica::{Request, Setup};
 use crate::session::Session;
+
+/// A killed process does not end while it waits for a hung disk, so the wait for it is limited.
+const KILL_WAIT_MAX: Duration = Duration::from_secs(30);
+const KILL_POLL: Duration = Duration::from_millis(2);
 
 /// A node, as the first node sees it.
 pub(super) enum Node {
@@ -74,12 +79,15 @@ impl Drop for Process {
         // This comes before the pipes close, which would make the child remove the directory.
         // Both calls fail only if it has already exited.
         let _ = self.child.kill();
-        let _ = self.child.wait();
+        let start = Instant::now();
+        while matches!(self.child.try_wait(), Ok(None)) && start.elapsed() < KILL_WAIT_MAX {
+            std::thread::sleep(KILL_POLL);
+        }
     }
 }
 
 /// Passes the requests of the first node to this node's replica, until the run has ended.
-pub(super) fn relay(session: &Session, first: &Link, mut process: Process) -> Result<()> {
+pub(super) fn relay(session: &Session, first: &Link, process: &mut Process) -> Result<()> {
     session.describe("running the requests of the first node".into());
     loop {
         let request = first.receive(|| session.check().and_then(|()| process.link.check()))?;

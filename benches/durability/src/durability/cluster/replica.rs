@@ -29,8 +29,12 @@ use crate::session::Session;
 use crate::store::{Load, Row, Store};
 use crate::workload::Workload;
 
-/// The longest wait for the store to be founded, and for a write during a failover.
+/// The longest wait for the store to be founded, and the time for retries during a failover.
 pub(super) const LEADER_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// The store's maximum, so that a stall shows in the latencies instead of failing the load. The
+/// first node's command limits the time of each step, and a replica is stopped with SIGKILL.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// The settings of one replica.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -66,6 +70,7 @@ pub(super) enum Request {
     Lead {
         to: usize,
     },
+    /// Loads the keys, and reports progress. Only a direct parent receives those reports.
     Preload,
     /// Starts to record the activity of this node. `Collect` then replies with an `Activity`.
     Watch,
@@ -83,6 +88,34 @@ pub(super) enum Request {
     /// The parent kills the replica with SIGKILL, and passes this request to a new process.
     Kill,
     Finish,
+}
+
+impl Request {
+    /// Returns the time for which the step is meant to run, unless that is a few seconds at most.
+    pub(super) fn planned_time(&self, load_time: Duration) -> Duration {
+        match self {
+            Request::Run => load_time,
+            Request::Write { time } => *time,
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Names the step in an error message.
+    pub(super) fn step(&self) -> &'static str {
+        match self {
+            Request::MeasureDisk => "measuring its disk",
+            Request::OfferLink | Request::MeasureLink { .. } => "measuring a link",
+            Request::Open => "opening its replica",
+            Request::View => "reporting its status",
+            Request::Lead { .. } => "transferring the leadership",
+            Request::Preload => "the next part of loading the keys",
+            Request::Watch | Request::KeepWriting => "starting a measurement",
+            Request::Run => "running the load",
+            Request::Write { .. } => "writing while a follower is stopped",
+            Request::Collect => "completing a measurement",
+            Request::Kill | Request::Finish => "stopping its replica",
+        }
+    }
 }
 
 /// A machine and its disk. The field names are those of the JSON.
@@ -180,14 +213,14 @@ impl<'a> Replica<'a> {
                 std::thread::sleep(TICK);
                 continue;
             };
-            match self.answer(&request) {
+            match self.answer(&request, parent) {
                 Ok(reply) => parent.send(&reply),
                 Err(error) => return error,
             }
         }
     }
 
-    fn answer(&mut self, request: &Request) -> Result<Value> {
+    fn answer(&mut self, request: &Request, parent: &Link) -> Result<Value> {
         let addresses = self.setup.addresses.clone();
         Ok(match *request {
             Request::MeasureDisk => self.measure_disk()?,
@@ -197,7 +230,9 @@ impl<'a> Replica<'a> {
             Request::Open => json!(self.open()?),
             Request::View => json!(View::of(self.db(), &addresses)?),
             Request::Lead { to } => json!(self.pass_leadership(&addresses[to])?),
-            Request::Preload => json!(self.store().preload(&self.workload)?),
+            Request::Preload => {
+                json!(self.store().preload_reporting(&self.workload, || parent.report_progress())?)
+            }
 
             Request::Watch => {
                 let db = self.db().clone();
@@ -292,7 +327,8 @@ impl<'a> Replica<'a> {
     fn open(&mut self) -> Result<()> {
         let Setup { addresses, index, secret_file, settings, .. } = self.setup;
         let mut node = NodeOptions::new(&addresses[*index], &addresses.join(","))
-            .join_timeout(LEADER_WAIT_MAX);
+            .join_timeout(LEADER_WAIT_MAX)
+            .request_timeout(REQUEST_TIMEOUT);
         if let Some(file) = secret_file {
             node = node.secret_file(file);
         }
