@@ -496,7 +496,7 @@ mod tests {
         }
     }
 
-    /// Regression: a disk passed with one freeze of 5 s in 600 s, and large syncs excused any freeze.
+    /// Regression: one freeze of 5 s in 600 s passed, and large syncs excused any freeze.
     #[test]
     fn a_long_sync_fails_the_disk_unless_its_transfer_explains_it() {
         let judge = |disk: &DiskLimit, load: Option<&Syncs>| {

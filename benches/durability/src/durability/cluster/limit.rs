@@ -8,8 +8,8 @@
 //! ```
 //!
 //! The busy share of a link is `bytes of the load / bandwidth`, or that of the leader's interface
-//! if that is higher. The interface carries a copy of the load for each follower. Links are measured
-//! one at a time, so its bandwidth is taken to be that of the leader's fastest link.
+//! if that is higher. The interface carries a copy of the load for each follower. Links are
+//! measured one at a time, so its bandwidth is taken to be that of the leader's fastest link.
 //!
 //! A write waits for its own sync, and on average for half of the one before. The *latency* is the
 //! mean time of a call. A resource that is busy for 90% of the time accounts for 90% of it, because

@@ -30,7 +30,7 @@ const MAGIC: [u8; 8] = *b"SLBENCH1";
 const NONCE_LEN: usize = 16;
 const TAG_LEN: usize = 32;
 const FRAME_LEN_MAX: usize = 4 << 20;
-/// The limit on the first frame, which anyone can send. A greeting with seven nodes has under 3 KiB.
+/// The limit on the first frame, which anyone can send. Seven nodes need about 3 KiB at most.
 const GREETING_LEN_MAX: usize = 16 << 10;
 /// The time for a whole greeting. A dialler is more patient, because a listener may first have to
 /// give up on a stranger.

@@ -208,7 +208,11 @@ impl Coordinator<'_> {
             if leader == 0 {
                 break;
             }
-            self.call::<()>(leader, &Request::Lead { to: 0 })?;
+            if !self.call::<bool>(leader, &Request::Lead { to: 0 })? {
+                // Only a restart ends the retries of the transfer, which would disturb the load.
+                self.call::<()>(leader, &Request::Kill)?;
+                self.call::<()>(leader, &Request::Open)?;
+            }
             std::thread::sleep(LEAD_WAIT);
         }
         Ok(())
@@ -391,5 +395,22 @@ mod tests {
             error.starts_with("node b did not finish running the load within 900 s"),
             "{error}"
         );
+    }
+
+    #[test]
+    fn a_leader_whose_transfer_does_not_end_is_restarted() {
+        let session = Session::within(&std::env::temp_dir()).unwrap();
+        let (sender, restarts) = std::sync::mpsc::channel();
+        let answer = move |request| match request {
+            Request::View => {
+                json!(View { leader: Some(1), voters: 3, lag_bytes: vec![(0, 0), (2, 0)] })
+            }
+            Request::Lead { .. } => json!(false),
+            request => json!(sender.send(format!("{request:?}")).unwrap()),
+        };
+
+        scripted(&session, answer).make_first_node_lead().unwrap();
+        let restarts: Vec<_> = restarts.try_iter().collect();
+        assert_eq!(restarts, ["Kill", "Open"].repeat(LEAD_ATTEMPTS_MAX));
     }
 }

@@ -6,8 +6,8 @@
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -35,6 +35,8 @@ pub(super) const LEADER_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The store's maximum, so that a stall shows in the latencies instead of failing the load. The
 /// first node's command limits the time of each step, and a replica is stopped with SIGKILL.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// The longest wait for a transfer of leadership, which the store retries for [`REQUEST_TIMEOUT`].
+const TRANSFER_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The settings of one replica.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -66,7 +68,7 @@ pub(super) enum Request {
     Open,
     /// The reply is a [`View`].
     View,
-    /// Asks the leader to pass its role to that node.
+    /// Asks the leader to pass its role to that node. The reply is whether the attempt has ended.
     Lead {
         to: usize,
     },
@@ -338,13 +340,17 @@ impl<'a> Replica<'a> {
         Ok(())
     }
 
-    fn pass_leadership(&self, address: &str) -> Result<()> {
+    fn pass_leadership(&self, address: &str) -> Result<bool> {
         let nodes = status(self.db())?.addresses;
-        if let Some((id, _)) = nodes.iter().find(|(_, listed)| listed == address) {
-            // The store may refuse. The first node looks which node leads in the end.
-            let _ = self.db().group().expect("the store is replicated").transfer_leadership(*id);
-        }
-        Ok(())
+        let Some((id, _)) = nodes.into_iter().find(|(_, listed)| listed == address) else {
+            return Ok(true);
+        };
+
+        // The store may refuse. The first node looks which node leads in the end.
+        let group = self.db().group().expect("the store is replicated");
+        let (sender, outcome) = mpsc::channel();
+        std::thread::spawn(move || sender.send(group.transfer_leadership(id)).is_ok());
+        Ok(outcome.recv_timeout(TRANSFER_TIME_MAX).is_ok())
     }
 
     fn run(&self) -> Result<Row> {
