@@ -9,7 +9,8 @@ loses power under load, and sometimes again during recovery. There are two kinds
 
 The controls must lose writes, or the test could not see a loss: a disk that ignores flushes, one with
 a volatile cache of 5 ms, ext4 with `barrier=0`, and a server at level `memory`. `--cache-cuts N`
-only counts how often `fuzz disk` and a plain loop of synced writes catch that cache in N cuts each.
+only checks that `fuzz disk` catches that cache about as often as a plain loop of synced writes, in N
+cuts each.
 
 It needs root, FUSE, loop devices and the mkfs of each file system.
 
@@ -19,6 +20,7 @@ It needs root, FUSE, loop devices and the mkfs of each file system.
 import collections
 import contextlib
 import json
+import math
 import os
 import random
 import shutil
@@ -39,6 +41,9 @@ PIPELINE = 16
 FLAGS = (*PATIENT_FLAGS, "--maxmemory", "16mb")
 # Level `memory` loses nothing in a cut right after its periodic sync.
 CONTROL_ROUNDS_MAX = 20
+# Replicas that have lost flushed writes may form no majority. `--verify` then waits for over 120 s,
+# and reports a hang without counts. Another cut is quicker, since a verdict takes a few seconds.
+CONTROL_VERIFY_S = 20
 
 
 def start(parsed, *words):
@@ -88,7 +93,14 @@ def fuzz_round(parsed, disk, witness, rng, sabotage=None, flags=()):
         disk.unmount()
 
     power_on()
-    return finish(start(parsed, *words, "--verify"))
+    verification = start(parsed, *words, "--verify")
+    if sabotage and REPLICAS[0] in flags:
+        try:
+            verification.wait(CONTROL_VERIFY_S)
+        except subprocess.TimeoutExpired:
+            # Unlike a kill, this waits for the nodes, so that the disk can be unmounted.
+            verification.terminate()
+    return finish(verification)
 
 
 def plain_round(parsed, disk, rng):
@@ -164,7 +176,16 @@ def compare_loads(parsed, directory, witness):
             caught["fuzz disk"] += fuzz_round(parsed, disk, witness, rng, Disk.use_small_cache)[0] == BAD
         with new_disk(directory, "ext4") as disk:
             caught["plain loop"] += plain_round(parsed, disk, rng)
-    return {"results": dict(caught), "good": True}
+    return {"results": dict(caught), "good": catches_as_often(caught["fuzz disk"], caught["plain loop"], caught["cuts"])}
+
+
+def catches_as_often(fuzzer, plain, cuts):
+    """Allows 4 standard deviations of the difference of two equal loads, and 2 cuts for small samples.
+
+    If the plain loop catches 29 of 30 cuts, `fuzz disk` must catch 13.
+    """
+    rate = (fuzzer + plain) / (2 * cuts)
+    return plain - fuzzer <= 4 * math.sqrt(2 * cuts * rate * (1 - rate)) + 2
 
 
 class Machines:
