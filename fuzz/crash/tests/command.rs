@@ -20,7 +20,9 @@ fn the_printed_command_replays_a_loss() {
     };
 
     let found = find_loss("--ignore-fsync --seed 1 --seconds 600");
-    let (_, flags) = found.split_once("cargo run --release -p crash-fuzzer -- ").unwrap();
+    let features = if cfg!(feature = "replicated") { " --features replicated" } else { "" };
+    let command = format!("cargo run --release -p crash-fuzzer{features} -- ");
+    let (_, flags) = found.split_once(&command).unwrap();
     assert_eq!(find_loss(flags), found);
 }
 
@@ -82,6 +84,11 @@ impl Running {
         let output = std::io::read_to_string(self.0.stdout.take().unwrap()).unwrap();
         let errors = std::io::read_to_string(self.0.stderr.take().unwrap()).unwrap();
         (self.0.wait().unwrap().code(), serde_json::from_str(&output).unwrap_or_default(), errors)
+    }
+
+    fn terminate(&self) {
+        let signal = format!("kill -TERM {}", self.0.id());
+        assert!(Command::new("sh").args(["-c", &signal]).status().unwrap().success());
     }
 
     fn kill(mut self) {
@@ -286,12 +293,16 @@ fn a_run_cleans_up_after_a_signal_and_stops_without_its_witness() {
     let temp = tempfile::tempdir().unwrap();
     let [first, second] = ["first", "second"].map(|name| temp.path().join(name));
     let (witness, address) = Running::witness();
-    let interrupted = Running::witnessed(&address, &first);
     let abandoned = Running::witnessed(&address, &second);
 
-    let signal = format!("kill -TERM {}", interrupted.0.id());
-    assert!(Command::new("sh").args(["-c", &signal]).status().unwrap().success());
-    interrupted.cannot_run("interrupted");
+    // On a busy machine, the signal can find the writes blocked. The run then keeps its store.
+    assert!((0..10).any(|_| {
+        let interrupted = Running::witnessed_with("--mib 16 --replace", &address, &first);
+        interrupted.terminate();
+        interrupted.cannot_run("interrupted");
+        !first.join("strandline-fuzz-disk").exists()
+    }));
+    let _ = std::fs::remove_dir(&first);
     Running::start(&format!("disk --verify --witness {address}"), Some(&first))
         .cannot_run("knows no run");
 
@@ -299,6 +310,20 @@ fn a_run_cleans_up_after_a_signal_and_stops_without_its_witness() {
     abandoned.cannot_run("does not answer");
     assert_eq!(names_in(temp.path()), ["second"]);
     assert!(second.join("strandline-fuzz-disk/unwitnessed").exists());
+}
+
+/// A witness that never answers blocks the main thread for 30 s, as a hung disk would.
+#[test]
+#[ignore = "slow"]
+fn a_signal_ends_a_run_that_is_blocked() {
+    let temp = tempfile::tempdir().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let flags = format!("disk --verify --witness {}", listener.local_addr().unwrap());
+    let run = Running::start(&flags, Some(temp.path()));
+    let _connection = listener.accept().unwrap();
+
+    run.terminate();
+    run.cannot_run("the files of the run are left");
 }
 
 #[test]

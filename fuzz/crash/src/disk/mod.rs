@@ -31,9 +31,11 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use strandline_cli_common::error::{Error, Result};
-use strandline_cli_common::{free_space, quoted, require_free_space};
+use strandline_cli_common::output::print_error;
+use strandline_cli_common::{free_space, interrupt, quoted, require_free_space};
+use strandline_disk::sync::lock;
 
-use self::directory::{Directory, FileSystem, PASSED, UNWITNESSED};
+use self::directory::{Directory, FileSystem, FileSystemId, PASSED, UNWITNESSED};
 use self::life::{Plan, Replicas, STORE};
 use self::process::Ledger;
 use self::report::{Finding, Report};
@@ -45,6 +47,12 @@ use crate::FailureKind;
 const SECONDS: u64 = 30;
 /// Leaves time to walk to the machine.
 const SECONDS_WITH_WITNESS: u64 = 600;
+
+/// How long the run may take to clean up after a signal.
+const CLEANUP_TIME: Duration = Duration::from_secs(10);
+const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The exit code of [`Error::Refused`].
+const EXIT_CANNOT_RUN: i32 = 3;
 
 const MIB_MIN: u64 = 16;
 /// Without `--mib`, the store may grow by this much for each second of the run.
@@ -124,6 +132,7 @@ pub(crate) fn run(args: &DiskArgs, command: &str, child: &dyn Fn() -> Command) -
     if args.replicas.is_some() {
         require_replication()?;
     }
+    start_watchdog(args.dir.as_deref());
     let report = match (&args.dir, &args.witness) {
         (Some(dir), Some(witness)) if args.verify => verify(args, dir, witness, child)?,
         _ => crash(args, command, child)?,
@@ -134,6 +143,23 @@ pub(crate) fn run(args: &DiskArgs, command: &str, child: &dyn Fn() -> Command) -
         report.print();
     }
     Ok(report.finding.is_none())
+}
+
+/// Ends the process some time after a signal, because any call to a hung disk can block for ever.
+/// The children end with their parent, and the witness keeps its record.
+fn start_watchdog(dir: Option<&Path>) {
+    let dir = dir.map_or("its temporary directory".into(), quoted);
+    std::thread::spawn(move || {
+        while interrupt::check().is_ok() {
+            std::thread::sleep(SIGNAL_POLL_INTERVAL);
+        }
+        std::thread::sleep(CLEANUP_TIME);
+        print_error(format_args!(
+            "error: interrupted, but the disk or the witness does not answer; check `dmesg`; the \
+             files of the run are left in {dir}"
+        ));
+        std::process::exit(EXIT_CANNOT_RUN);
+    });
 }
 
 /// Fails in a build without replication. Only the program `crash-fuzzer` can be one.
@@ -158,10 +184,14 @@ fn crash(args: &DiskArgs, command: &str, child: &dyn Fn() -> Command) -> Result<
         Err(error) => return directory.remove().and(Err(error)),
     };
 
-    let monitor = Monitor::new(child, &directory, plan, ledger, reporter.as_ref(), args.json);
+    let monitor =
+        Monitor::new(child, &directory, plan, Arc::clone(&ledger), reporter.as_ref(), args.json);
     let mut report = match monitor.crash_and_verify(Duration::from_secs(args.seconds())) {
         Ok(report) => report,
-        Err(error) => return Err(give_up(error, directory, reporter)),
+        Err(error) => {
+            let is_failing = lock(&ledger).is_failing();
+            return Err(give_up(error, directory, reporter, is_failing));
+        }
     };
 
     if report.finding.is_some() {
@@ -230,14 +260,23 @@ fn prepare(
     Ok((mib, plan, Some(reporter)))
 }
 
-/// Ends a run that has no verdict, and returns its error.
-fn give_up(error: Error, directory: Directory, reporter: Option<Reporter>) -> Error {
+/// Ends a run that has no verdict, and returns its error. See [`Ledger::is_failing`].
+fn give_up(
+    error: Error,
+    directory: Directory,
+    reporter: Option<Reporter>,
+    is_failing: bool,
+) -> Error {
     // As long as a witness knows the run, `--verify` would take a removed store for a lost one.
     let is_interrupted = matches!(error, Error::Interrupted);
+    let has_failed = reporter.is_some() && has_failed(&directory);
     let is_known = match reporter {
-        Some(reporter) if is_interrupted => reporter.discard().is_err(),
+        // A signal can also come after a power cut of the disk, whose only record must stay.
+        Some(reporter) if is_interrupted && !is_failing && !has_failed => {
+            reporter.discard().is_err()
+        }
         Some(reporter) => {
-            let end = if has_failed(&directory) { End::DiskFailed } else { End::Stopped };
+            let end = if has_failed { End::DiskFailed } else { End::Stopped };
             if reporter.end(end).is_err() {
                 // To the witness, this looks like a power cut. Only the disk can say otherwise.
                 let _ = directory.set_mark(UNWITNESSED, true);
@@ -288,6 +327,7 @@ fn verify(
     report.ages = report.finding.as_ref().and_then(|finding| record.ages(&finding.kept?));
     report.warnings.extend(strandline_disk::durability_warning(dir));
     if report.finding.is_some() {
+        report.warnings.extend(mount_warning(&directory, &record));
         return Ok(report);
     }
 
@@ -326,6 +366,18 @@ fn check_verifiable(directory: &Directory, record: &Record) -> Result<()> {
         return Ok(());
     };
     Err(Error::Refused { reason })
+}
+
+/// Returns a warning if the run may be missing only because another file system is in its place.
+fn mount_warning(directory: &Directory, record: &Record) -> Option<String> {
+    let FileSystem { mount_point, id } = &record.run.file_system;
+    (directory.id().is_none() && *id == FileSystemId::Unknown).then(|| {
+        format!(
+            "the file system has no id, so another one may be mounted at {}; the disk is to blame \
+             only if this is the file system of the run",
+            mount_point.display()
+        )
+    })
 }
 
 /// The record says whether the store is replicated, so `--verify` does not need `--replicas`.
@@ -375,7 +427,6 @@ fn compare(
 
 #[cfg(test)]
 mod tests {
-    use super::directory::FileSystemId;
     use super::*;
 
     #[test]
@@ -394,5 +445,46 @@ mod tests {
             assert!(error.to_string().contains("another file system"), "{error}");
         }
         with_run.remove().unwrap();
+    }
+
+    #[test]
+    fn a_missing_run_on_a_file_system_without_an_id_gets_a_warning() {
+        let with_run = Directory::create(None, false).unwrap();
+        let without_run = Directory::find(with_run.path()).unwrap();
+        let mut record = Record::for_test();
+
+        record.run.file_system.id = FileSystemId::Unknown;
+        assert!(mount_warning(&without_run, &record).is_some());
+        assert_eq!(mount_warning(&with_run, &record), None);
+        record.run.file_system.id = FileSystemId::Number(1);
+        assert_eq!(mount_warning(&without_run, &record), None);
+        with_run.remove().unwrap();
+    }
+
+    #[test]
+    fn a_signal_discards_the_run_only_if_its_load_was_healthy() {
+        use std::io::{BufRead, BufReader, Write};
+
+        for is_failing in [false, true] {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let client = Client::connect(&listener.local_addr().unwrap().to_string()).unwrap();
+            let witness = std::thread::spawn(move || {
+                let (stream, _) = listener.accept().unwrap();
+                let mut last_request = String::new();
+                for line in BufReader::new(&stream).lines() {
+                    last_request = line.unwrap();
+                    (&stream).write_all(b"\"Recorded\"\n").unwrap();
+                }
+                last_request
+            });
+            let temp = tempfile::tempdir().unwrap();
+            let directory = Directory::create(Some(temp.path()), false).unwrap();
+            let path = directory.path().to_owned();
+            let reporter = client.begin(Record::for_test().run, false, Arc::default()).unwrap();
+
+            give_up(Error::Interrupted, directory, Some(reporter), is_failing);
+            assert_eq!(witness.join().unwrap().contains("Discard"), !is_failing);
+            assert_eq!(path.exists(), is_failing);
+        }
     }
 }

@@ -13,6 +13,7 @@ use strandline_cli_common::error::{Error, Result};
 use strandline_disk::sync::lock;
 
 use super::life::{Activity, Event, Order, Plan, Role, Stop};
+use super::witness::GAP_MS_MAX;
 use super::workload::{Counts, WRITERS};
 use crate::FailureKind;
 
@@ -69,11 +70,18 @@ impl Ledger {
         Some(end.saturating_duration_since(self.last_synced?))
     }
 
-    /// Notes that the supervisor has interrupted the load, until the next synced write.
+    /// Notes that the supervisor has interrupted the load, until the next synced write. Writes
+    /// that were blocked already still count as load, because the disk may have lost its power.
     pub(super) fn interrupt_load(&mut self) {
-        if self.first_failure.is_none() {
+        if !self.is_failing() {
             self.last_synced = None;
         }
+    }
+
+    /// Returns whether a child has failed, or the writes are blocked.
+    pub(super) fn is_failing(&self) -> bool {
+        let gap = Duration::from_millis(GAP_MS_MAX);
+        self.first_failure.is_some() || self.idle_time().is_some_and(|time| time > gap)
     }
 
     pub(super) fn note_failure(&mut self) {
@@ -87,7 +95,13 @@ impl Ledger {
     fn record(&mut self, plan: &Plan, life: &mut LifeState, line: &str) {
         match Event::decode(line) {
             Some(Event::Opening) => life.is_opening = true,
-            Some(Event::Recovered(counts)) => life.recovered = Some(*counts),
+            Some(Event::Recovered(counts)) => {
+                life.recovered = Some(*counts);
+                // The disk works, so no power cut has blocked the earlier writes.
+                if self.first_failure.is_none() {
+                    self.last_synced = None;
+                }
+            }
             Some(Event::Checked) => {
                 // A program may rely on what it has read, even if that write never returned. But a
                 // count can include writes without an effect, which only its own writer skips.
@@ -257,5 +271,28 @@ pub(super) fn explain(status: ExitStatus, was_killed: bool) -> Option<Stop> {
                 .into(),
         )),
         _ => Some(Stop::Finding(FailureKind::Panic, format!("the child process died ({status})"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::workload::Workload;
+    use super::*;
+
+    #[test]
+    fn blocked_writes_count_as_load_until_the_disk_works_again() {
+        let synced_at = |time| Ledger { last_synced: Some(time), ..Ledger::default() };
+        let mut running = synced_at(Instant::now() + Duration::from_secs(3600));
+        running.interrupt_load();
+        assert!(running.idle_time().is_none() && !running.is_failing());
+
+        let mut blocked = synced_at(Instant::now() - Duration::from_secs(2));
+        blocked.interrupt_load();
+        assert!(blocked.idle_time().is_some() && blocked.is_failing());
+
+        let plan = Plan::first(Workload::new(1, 0), "/".as_ref());
+        let line = serde_json::json!({ "Recovered": Counts::default() }).to_string();
+        blocked.record(&plan, &mut LifeState::default(), &line);
+        assert_eq!(blocked.idle_time(), None);
     }
 }

@@ -6,6 +6,8 @@
 //! 2. On the same connection, it sends `Synced` whenever more writes are durable, and at least
 //!    every 20 ms. It sends a count only after the store has acknowledged it, so the witness may
 //!    know too few writes, but never too many.
+//!    After a second without a report, the witness sends a space, which JSON ignores. If TCP
+//!    acknowledges it, the silent machine still has power, so the run is only suspended.
 //! 3. If its machine keeps its power, the run ends with `End`, or with `Discard` before it removes
 //!    its store.
 //! 4. `--verify` sends `Fetch` on a new connection, and gets the [`Record`].
@@ -21,13 +23,14 @@ mod server;
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::net::TcpStream;
+use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::client::{Client, Reporter};
-pub(super) use self::evidence::Evidence;
+pub(super) use self::evidence::{Evidence, GAP_MS_MAX};
 pub(super) use self::record::{End, Place, Record, Run, boot_id};
 
 pub(crate) use self::server::{WitnessArgs, serve};
@@ -79,6 +82,29 @@ impl Connection {
         self.0.get_mut().write_all(&line)
     }
 
+    /// Waits for the next message to begin. Returns true if `time` passes first.
+    fn stays_silent(&mut self, time: Duration) -> bool {
+        let filled = self.0.get_ref().set_read_timeout(Some(time)).and_then(|()| self.0.fill_buf());
+        filled.is_err_and(|error| {
+            matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
+        })
+    }
+
+    /// Sends a byte that the peer's kernel acknowledges, and that the peer ignores.
+    fn send_probe(&mut self) -> io::Result<()> {
+        self.0.get_mut().write_all(b" ")
+    }
+
+    /// Returns whether the peer's kernel has acknowledged all that was sent. Only Linux tells.
+    fn is_all_acknowledged(&self) -> bool {
+        let socket = self.0.get_ref().as_raw_fd();
+        let mut pending: libc::c_int = 0;
+        // SAFETY: The socket is open, and this request writes one `int` to the pointer.
+        #[expect(unsafe_code, reason = "the standard library cannot read the send queue")]
+        let status = unsafe { libc::ioctl(socket, libc::TIOCOUTQ, &raw mut pending) };
+        status == 0 && pending == 0
+    }
+
     /// Reads a message of at most `len_max` bytes, all of which must arrive within `time`.
     fn receive<T: DeserializeOwned>(&mut self, len_max: usize, time: Duration) -> io::Result<T> {
         let foreign = || io::Error::new(ErrorKind::InvalidData, "it speaks another protocol");
@@ -89,7 +115,12 @@ impl Connection {
             let left = time.checked_sub(started.elapsed()).ok_or(ErrorKind::TimedOut)?;
             self.0.get_ref().set_read_timeout(Some(left.max(Duration::from_millis(1))))?;
             let bytes = match self.0.fill_buf() {
-                Ok([]) => return Err(io::Error::other("it has closed the connection")),
+                Ok([]) => {
+                    return Err(io::Error::new(
+                        ErrorKind::UnexpectedEof,
+                        "it has closed the connection",
+                    ));
+                }
                 Ok(bytes) => bytes,
                 Err(error)
                     if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock) =>

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::evidence::GAP_MS_MAX;
 use crate::disk::directory::FileSystem;
 use crate::disk::life::Replicas;
 use crate::disk::report::{Ages, beyond};
@@ -56,6 +57,8 @@ pub(in crate::disk) enum End {
     Stopped,
     /// Its connection was closed, so its machine was still running.
     Closed,
+    /// Its reports have stopped, but its machine has still acknowledged a probe.
+    Suspended,
     /// Its reports have stopped, as they do when a machine loses its power.
     Silence,
 }
@@ -67,13 +70,23 @@ pub(in crate::disk) struct Record {
     pub end: End,
     /// The time without a synced write at the last report, or `None` if no load was running.
     pub idle_ms: Option<u64>,
+    last_report_ms: u64,
+    /// When the reports last continued after a gap.
+    resumed_ms: Option<u64>,
     /// The synced writes with the time of their report, oldest first.
     samples: Vec<(u64, Counts)>,
 }
 
 impl Record {
     pub(super) fn new(run: Run) -> Record {
-        Record { run, end: End::Silence, idle_ms: None, samples: Vec::new() }
+        Record {
+            run,
+            end: End::Silence,
+            idle_ms: None,
+            last_report_ms: 0,
+            resumed_ms: None,
+            samples: Vec::new(),
+        }
     }
 
     #[cfg(test)]
@@ -87,6 +100,19 @@ impl Record {
             workload: Workload::new(1, 0),
             replicas: None,
         })
+    }
+
+    pub(super) fn add_report(&mut self, now_ms: u64, synced: &Counts, idle_ms: Option<u64>) {
+        if now_ms - self.last_report_ms > GAP_MS_MAX {
+            self.resumed_ms = Some(now_ms);
+        }
+        self.last_report_ms = now_ms;
+        self.add(now_ms, synced);
+
+        // A run that was suspended takes that time for blocked writes, and first reports writes
+        // from before it. Only later writes show that the load runs again.
+        let is_running = self.resumed_ms.is_none_or(|ms| self.last_write_ms() > ms + GAP_MS_MAX);
+        self.idle_ms = idle_ms.filter(|_| is_running);
     }
 
     pub(in crate::disk) fn add(&mut self, now_ms: u64, synced: &Counts) {
@@ -153,6 +179,22 @@ mod tests {
             let age = lost + 9;
             assert!((age - age / 16..=age).contains(&ages.oldest_ms), "{lost}: {ages:?}");
             assert_eq!(ages.newest_ms, 10);
+        }
+    }
+
+    #[test]
+    fn after_a_suspension_only_new_writes_count_as_load() {
+        let mut record = Record::for_test();
+        let reports = [
+            (10, 1, true),
+            (9000, 2, false),
+            (9900, 2, false),
+            (10_800, 2, false),
+            (10_900, 3, true),
+        ];
+        for (now_ms, count, is_load) in reports {
+            record.add_report(now_ms, &Counts::default().map(|_| count), Some(1));
+            assert_eq!(record.idle_ms.is_some(), is_load, "{now_ms}");
         }
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! A stranger can use up the connections and the records, whose number and size are bounded.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -165,17 +165,14 @@ impl Witness {
     fn follow(&self, id: u64, connection: &mut Connection) -> Reply {
         let started = Instant::now();
         loop {
-            let last_report = Instant::now();
-            let sent = connection.send(&Reply::Recorded);
-            let request = sent.and_then(|()| connection.receive(REQUEST_LEN_MAX, SILENCE_MAX));
+            let request = next_request(connection);
             let mut entries = lock(&self.entries);
             let index = entries.iter().position(|entry| entry.record.run.id == id);
             let index = index.expect("the entry of a connected run stays");
             let Entry { record, is_connected, .. } = &mut entries[index];
 
             if let Ok(Request::Synced { counts, idle_ms }) = &request {
-                record.idle_ms = *idle_ms;
-                record.add(started.elapsed().as_millis() as u64, counts);
+                record.add_report(started.elapsed().as_millis() as u64, counts, *idle_ms);
                 continue;
             }
             *is_connected = false;
@@ -188,10 +185,8 @@ impl Witness {
                     );
                 }
                 Ok(Request::Discard) => self.announce("cancelled", &entries.remove(index).record),
-                _ => {
-                    // A machine that has restarted resets its old connections too, but later.
-                    let is_closed = last_report.elapsed() < Duration::from_millis(GAP_MS_MAX);
-                    record.end = if is_closed { End::Closed } else { End::Silence };
+                other => {
+                    record.end = other.err().unwrap_or(End::Closed);
                     self.announce("disconnected", record);
                     return Reply::Refused("got no report in time; check the network".into());
                 }
@@ -244,6 +239,25 @@ impl Witness {
     }
 }
 
+/// Confirms the last request of a run, and returns the next one, or how the connection has ended.
+fn next_request(connection: &mut Connection) -> std::result::Result<Request, End> {
+    let gap = Duration::from_millis(GAP_MS_MAX);
+    connection.send(&Reply::Recorded).map_err(|_| End::Closed)?;
+    if !connection.stays_silent(gap) {
+        // A machine that has restarted resets its old connections too, but later.
+        return connection.receive(REQUEST_LEN_MAX, SILENCE_MAX).map_err(|error| {
+            if error.kind() == ErrorKind::TimedOut { End::Silence } else { End::Closed }
+        });
+    }
+
+    connection.send_probe().map_err(|_| End::Closed)?;
+    connection.receive(REQUEST_LEN_MAX, SILENCE_MAX - gap).map_err(|error| match error.kind() {
+        ErrorKind::UnexpectedEof => End::Closed,
+        _ if connection.is_all_acknowledged() => End::Suspended,
+        _ => End::Silence,
+    })
+}
+
 /// Explains why there is no record for a directory with this id.
 fn unknown(id: Option<u64>, place: &Place, entries: &[Entry]) -> String {
     let at_place = entries.iter().rfind(|entry| entry.record.run.place == *place);
@@ -271,5 +285,44 @@ fn unknown(id: Option<u64>, place: &Place, entries: &[Entry]) -> String {
         _ => "does not know this run, so there is no verdict; use the witness that the run has \
               reported to; if that was restarted, repeat the test"
             .into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+
+    /// The run stays silent until the probe arrives, and then closes its socket. As after a kill,
+    /// that resets the connection if the probe is still unread.
+    fn end_after_probe(reads_probe: bool) -> End {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut run = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let mut connection = Connection::new(listener.accept().unwrap().0).unwrap();
+        let socket = Connection::new(connection.0.get_ref().try_clone().unwrap()).unwrap();
+        let witness = std::thread::spawn(move || next_request(&mut connection).unwrap_err());
+
+        run.read_exact(&mut [0; b"\"Recorded\"\n".len()]).unwrap();
+        run.peek(&mut [0]).unwrap();
+        if reads_probe {
+            run.read_exact(&mut [0]).unwrap();
+        }
+        while !reads_probe && !socket.is_all_acknowledged() && !witness.is_finished() {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        drop(run);
+        witness.join().unwrap()
+    }
+
+    #[test]
+    fn a_connection_that_is_closed_after_a_silence_is_no_power_cut() {
+        assert_eq!(end_after_probe(true), End::Closed);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_silent_run_whose_kernel_answers_is_suspended() {
+        assert_eq!(end_after_probe(false), End::Suspended);
     }
 }
