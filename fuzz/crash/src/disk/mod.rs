@@ -51,8 +51,6 @@ const SECONDS_WITH_WITNESS: u64 = 600;
 /// How long the run may take to clean up after a signal.
 const CLEANUP_TIME: Duration = Duration::from_secs(10);
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The exit code of [`Error::Refused`].
-const EXIT_CANNOT_RUN: i32 = 3;
 
 const MIB_MIN: u64 = 16;
 /// Without `--mib`, the store may grow by this much for each second of the run.
@@ -155,10 +153,10 @@ fn start_watchdog(dir: Option<&Path>) {
         }
         std::thread::sleep(CLEANUP_TIME);
         print_error(format_args!(
-            "error: interrupted, but the disk or the witness does not answer; check `dmesg`; the \
-             files of the run are left in {dir}"
+            "strandline fuzz: interrupted, but the disk or the witness does not answer; check \
+             `dmesg`; the files of the run are left in {dir}"
         ));
-        std::process::exit(EXIT_CANNOT_RUN);
+        std::process::exit(Error::Interrupted.exit_code().into());
     });
 }
 

@@ -176,7 +176,8 @@ def compare_loads(parsed, directory, witness):
             caught["fuzz disk"] += fuzz_round(parsed, disk, witness, rng, Disk.use_small_cache)[0] == BAD
         with new_disk(directory, "ext4") as disk:
             caught["plain loop"] += plain_round(parsed, disk, rng)
-    return {"results": dict(caught), "good": catches_as_often(caught["fuzz disk"], caught["plain loop"], caught["cuts"])}
+    is_good = catches_as_often(caught["fuzz disk"], caught["plain loop"], caught["cuts"])
+    return {"results": dict(caught), "good": is_good}
 
 
 def catches_as_often(fuzzer, plain, cuts):

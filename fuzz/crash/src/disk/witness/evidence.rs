@@ -10,7 +10,7 @@
 //! | the disk alone | a report that the disk has failed | |
 //!
 //! In both cases, the last report must say that writes were being synced. A disk without power can
-//! block them for 30 s before it reports an error, so in the second case they may have been blocked.
+//! block them for 30 s before it reports an error, so in the second case blocked writes count.
 
 use super::record::{End, Record, boot_id};
 
