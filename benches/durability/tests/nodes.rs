@@ -135,10 +135,31 @@ fn a_missing_node_is_named() {
 #[test]
 fn both_nodes_name_a_flag_in_which_they_differ() {
     let lab = Lab::new();
-    let [first, second] =
-        [(0, "--threads 2"), (1, "--threads 3")].map(|(node, flags)| lab.start_node(node, flags));
-    finish(first, 2, "threads 3 instead of 2");
-    finish(second, 2, "threads 2 instead of 3");
+    let [first, second] = [(0, "--in-flight 64"), (1, "--threads 3")]
+        .map(|(node, flags)| lab.start_node(node, flags));
+    finish(first, 2, "its --in-flight is not set, but this node's is 64");
+    finish(second, 2, "its --in-flight is 64, but this node's is not set");
+    assert!(lab.is_clean());
+}
+
+#[test]
+fn two_nodes_that_are_both_first_name_their_lists() {
+    let lab = Lab::new();
+    let [a, b, c] = &lab.nodes;
+    let first = lab.start_node(0, SHORT);
+    let second = lab.start(&format!("--listen {b} --join {b},{a},{c} {SHORT}"));
+
+    finish(first, 2, &format!("node {b} does not match: its --join is {b},{a},{c}"));
+    finish(second, 2, &format!("node {a} does not match: its --join is {a},{b},{c}"));
+    assert!(lab.is_clean());
+}
+
+#[test]
+fn a_first_node_that_cannot_listen_says_so() {
+    let lab = Lab::new();
+    let nodes = "192.0.2.1:7101,192.0.2.2:7101,192.0.2.3:7101";
+    let flags = format!("--listen 192.0.2.1:7101 --join {nodes} --secret-file secret");
+    finish(lab.start(&flags), 3, "cannot listen on 192.0.2.1:7101");
     assert!(lab.is_clean());
 }
 
@@ -147,7 +168,7 @@ fn a_caller_with_another_secret_is_refused_and_does_not_end_the_wait() {
     let lab = Lab::new();
     let second = lab.start_node(1, "--secret-file secret");
     finish(lab.start_node(0, "--secret-file other-secret"), 3, "another secret");
-    finish(lab.start_node(0, "--threads 8"), 3, "another secret");
+    finish(lab.start_node(0, "--threads 8"), 3, "this node was started without --secret-file");
 
     send_signal("INT", &second);
     finish(second, 3, "interrupted");
@@ -160,7 +181,14 @@ fn a_mistake_in_the_nodes_is_refused() {
     for (flags, advice) in [
         ("--replicas 2", "3..=7"),
         ("--replicas 3 --durability memory", "omit --durability"),
-        ("--listen a:1", "--join"),
+        ("--replicas 3 --join a:1,b:1,c:1", "omit --join,"),
+        ("--replicas 3 --secret-file secret", "omit --secret-file,"),
+        ("--replicas 3 --join-timeout 5", "omit --join-timeout,"),
+        ("--replicas 3 --listen a:1", "omit --listen,"),
+        ("--join a:1,b:1,c:1", "both --listen and --join"),
+        ("--listen a:1", "both --listen and --join"),
+        ("--listen a:1 --join a:1,b:1,c:55536", "up to 55535"),
+        ("--listen a:1 --join a:1,b:1,b:10001", "needs b:10001"),
         ("--listen a:1 --join a:1,b:1", "3 to 7 nodes"),
         ("--listen a:1 --join a:1,b:1,b:1", "twice"),
         ("--listen d:1 --join a:1,b:1,c:1", "does not list d:1"),

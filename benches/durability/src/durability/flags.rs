@@ -14,6 +14,7 @@ use crate::workload::flags::size;
 /// With fewer nodes, a store does not survive the loss of one.
 const NODES_MIN: usize = 3;
 const NODES_MAX: usize = 7;
+const JOIN_TIMEOUT_SECONDS: u64 = 60;
 
 /// The options of the store. The field names are those of the JSON.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Args, Serialize, Deserialize)]
@@ -72,22 +73,22 @@ impl StoreArgs {
 #[command(next_help_heading = "A replicated store")]
 pub(super) struct NodeArgs {
     /// Run the load on a replicated store of this many local processes.
-    #[arg(long, value_name = "N", conflicts_with = "listen",
+    #[arg(long, value_name = "N",
           value_parser = size(NODES_MIN as u64, NODES_MAX as u64))]
     pub replicas: Option<usize>,
     /// Run one node at this address of --join. Its replica also uses the port that is 10000 higher.
-    #[arg(long, value_name = "HOST:PORT", requires = "join")]
+    #[arg(long, value_name = "HOST:PORT")]
     pub listen: Option<String>,
     /// All nodes, in the same order on each. The first runs the load and prints the results.
-    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', requires = "listen")]
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub join: Vec<String>,
     /// The secret with which the nodes authenticate each other. Only loopback addresses need none.
-    #[arg(long, value_name = "FILE", requires = "listen")]
+    #[arg(long, value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
-    /// How many seconds a node waits for the others to be started.
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, requires = "listen",
+    /// How many seconds a node waits for the others to be started. The default is 60.
+    #[arg(long, value_name = "SECONDS",
           value_parser = value_parser!(u64).range(1..=SECONDS_MAX))]
-    pub join_timeout: u64,
+    join_timeout: Option<u64>,
 }
 
 impl NodeArgs {
@@ -104,8 +105,42 @@ impl NodeArgs {
         self.replicas.or(self.listen.as_ref().and(Some(1)))
     }
 
+    #[cfg_attr(not(feature = "replicated"), allow(dead_code, reason = "only nodes join"))]
+    pub(super) fn join_timeout_seconds(&self) -> u64 {
+        self.join_timeout.unwrap_or(JOIN_TIMEOUT_SECONDS)
+    }
+
+    /// Refuses flags of real machines with `--replicas`, or without `--listen`. Clap's rules are
+    /// not used, because its errors suggest command lines that combine both kinds of flags.
+    fn check_combination(&self) -> Result<()> {
+        let flags = [
+            ("--listen", self.listen.is_some()),
+            ("--join", !self.join.is_empty()),
+            ("--secret-file", self.secret_file.is_some()),
+            ("--join-timeout", self.join_timeout.is_some()),
+        ];
+        let given = flags.iter().filter(|(_, is_given)| *is_given).map(|(flag, _)| *flag);
+        let given = given.collect::<Vec<_>>().join(" and ");
+
+        let reason = if given.is_empty() {
+            return Ok(());
+        } else if self.replicas.is_some() {
+            format!(
+                "--replicas starts and connects all nodes on this machine; omit {given}, or omit \
+                 --replicas and run one command with --listen and --join on each machine"
+            )
+        } else if self.listen.is_none() || self.join.is_empty() {
+            format!("a node needs both --listen and --join; add what is missing, or omit {given}")
+        } else {
+            return Ok(());
+        };
+        Err(Error::Usage { reason })
+    }
+
     /// Refuses a wrong list of nodes. `uses_results` is set if other flags need the results.
     pub(super) fn check(&self, uses_results: bool) -> Result<()> {
+        self.check_combination()?;
+
         let Some(listen) = &self.listen else { return Ok(()) };
         let is_repeated = |node| self.join.iter().filter(|other| *other == node).count() > 1;
 

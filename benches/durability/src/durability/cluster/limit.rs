@@ -240,8 +240,10 @@ fn processors(cluster: &Cluster, demand: &Demand, node: usize) -> Cost {
             format!("the store keeps {busy:.1} of {available} busy on the machine of node {name}");
         (of_machine * demand.latency_us, evidence)
     } else {
-        let evidence =
-            format!("a thread of node {name} needs one for {} of the time", percent(of_thread));
+        let evidence = format!(
+            "a thread of node {name} is running or waiting for a processor {} of the time",
+            percent(of_thread)
+        );
         (of_thread * demand.latency_us, evidence)
     };
     Cost { cause: Cause::Processors, node, micros, evidence }

@@ -110,8 +110,17 @@ impl<S: Read> Frames<S> {
         self.stream.read_exact(&mut frame)?;
         let (json, tag) = frame.split_at(len);
         let number = self.next_number();
-        if !self.secret.verify(&[&MAGIC, &self.context, &number, json], tag) {
-            let reason = "it has another secret; give all nodes the same --secret-file";
+        let signed: [&[u8]; 4] = [&MAGIC, &self.context, &number, json];
+        if !self.secret.verify(&signed, tag) {
+            let default_tag = no_secret().sign(&signed);
+            let problem = if no_secret().verify(&signed, tag) {
+                "it was started without --secret-file"
+            } else if self.secret.verify(&signed, &default_tag) {
+                "it has a secret, but this node was started without --secret-file"
+            } else {
+                "it has another secret"
+            };
+            let reason = format!("{problem}; give all nodes the same --secret-file");
             return Err(io::Error::new(ErrorKind::InvalidData, reason));
         }
         Ok(serde_json::from_slice(json)?)

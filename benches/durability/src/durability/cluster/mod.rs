@@ -104,7 +104,7 @@ pub(super) fn run(
         }
 
         let mut nodes = vec![Node::Local(own)];
-        nodes.extend(joiner.dial_others()?.into_iter().map(Node::Remote));
+        nodes.extend(joiner.dial_others(listen)?.into_iter().map(Node::Remote));
         Coordinator { session, names: flags.join.clone(), nodes, load_time }
     } else {
         let count = flags.count().expect("the nodes are given");
