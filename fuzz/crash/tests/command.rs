@@ -334,7 +334,7 @@ fn the_witness_drops_a_stranger_that_sends_too_much() {
 
     let temp = tempfile::tempdir().unwrap();
     Running::start(&format!("disk --verify --witness {address}"), Some(temp.path()))
-        .cannot_run("does not know this run");
+        .cannot_run("holds none; check --dir");
 }
 
 #[cfg(not(feature = "replicated"))]
@@ -367,28 +367,67 @@ mod replicas {
 
     #[test]
     #[ignore = "slow"]
-    fn a_verification_accepts_one_lost_replica_but_not_all() {
+    fn a_verification_names_each_lost_replica() {
         let temp = tempfile::tempdir().unwrap();
         let (_witness, address) = Running::witness();
         let verify = |flags: &str| {
             Running::start(&format!("disk --witness {address} {flags}"), Some(temp.path()))
         };
-        let lose = |node: u32| {
-            let dir = temp.path().join(format!("strandline-fuzz-disk/store/{node}"));
-            std::fs::remove_dir_all(dir).unwrap();
-        };
+        let store = temp.path().join("strandline-fuzz-disk/store");
 
         Running::witnessed_with(FLAGS, &address, temp.path()).kill();
         verify("--verify --replicas 3").cannot_run(INTACT);
         assert_eq!(verify("--verify --replicas 5").end().0, Some(2));
-        lose(1);
-        verify("--verify").cannot_run(INTACT);
 
-        for node in 1..=3 {
-            lose(node);
+        let cases: [(&str, &[u32]); 5] = [
+            ("3/groups/1/log", &[3]),
+            ("3/groups", &[3]),
+            ("3", &[3]),
+            ("2", &[2, 3]),
+            ("1", &[1, 2, 3]),
+        ];
+        for (removed, nodes) in cases {
+            std::fs::remove_dir_all(store.join(removed)).unwrap();
+            let failed = verify("--verify").has_result(1);
+
+            let message = failed["failure"]["message"].as_str().unwrap();
+            for node in 1..=3 {
+                let is_named = message.contains(&format!("node {node} has lost its replica"));
+                assert_eq!(is_named, nodes.contains(&node), "{removed}: {failed}");
+            }
+            assert_eq!(failed["lost"] == failed["acknowledged"], nodes.len() == 3, "{failed}");
+            assert!(!store.join(removed).exists(), "a node was started");
         }
-        let failed = verify("--verify").has_result(1);
-        assert_eq!(failed["lost"], failed["acknowledged"]);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    #[ignore = "slow"]
+    fn a_verification_names_a_replica_that_has_gone_back() {
+        let temp = tempfile::tempdir().unwrap();
+        let (_witness, address) = Running::witness();
+        let verify =
+            || Running::start(&format!("disk --verify --witness {address}"), Some(temp.path()));
+        let replica = temp.path().join("strandline-fuzz-disk/store/3");
+        let older = temp.path().join("older");
+
+        // The nodes are paused, so that the copy is consistent. They then write for a while.
+        let run = Running::witnessed_with(FLAGS, &address, temp.path());
+        let id = run.0.id();
+        let nodes = format!("$(grep -ls '^PPid:.{id}$' /proc/[0-9]*/status | cut -d/ -f3)");
+        let script = format!(
+            r#"sleep 1; n={nodes}; kill -STOP $n; sleep 0.3; cp -r "$0" "$1"; kill -CONT $n; sleep 8"#
+        );
+        let copied = Command::new("sh").args(["-c", &script]).arg(&replica).arg(&older).status();
+        assert!(copied.unwrap().success());
+        run.kill();
+        verify().cannot_run(INTACT);
+
+        std::fs::remove_dir_all(&replica).unwrap();
+        std::fs::rename(&older, &replica).unwrap();
+        let failed = verify().has_result(1);
+        let message = failed["failure"]["message"].as_str().unwrap();
+        assert!(message.starts_with("node 3 has gone back"), "{failed}");
     }
 
     #[cfg(target_os = "linux")]

@@ -17,6 +17,7 @@
 pub(crate) mod child;
 mod directory;
 mod life;
+mod lost_replicas;
 mod process;
 mod report;
 mod supervisor;
@@ -71,15 +72,15 @@ pub struct DiskArgs {
     /// strandline-fuzz-disk. The default is a temporary directory.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Crash a replicated store with this many nodes, each in a process of its own.
+    /// Crash a replicated store with this many nodes, 3 to 5, each in a process of its own.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(3..=5))]
     replicas: Option<u64>,
     /// Stop crashing the store after this many seconds. The default is 30, or 600 with a witness.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1 << 30))]
     seconds: Option<u64>,
-    /// Let the data grow to about this many MiB. The run needs six times as much space, plus 384
-    /// MiB, and more with replicas. The default is 8 for each second, or 1 with replicas, within
-    /// half of the free space.
+    /// Let the data grow to about this many MiB, at least 16. The run needs six times as much
+    /// space, plus 384 MiB, and more with replicas. The default is 8 for each second, or 1 with
+    /// replicas, within half of the free space.
     #[arg(long, value_parser = clap::value_parser!(u64).range(MIB_MIN..=1 << 24))]
     mib: Option<u64>,
     /// The seed of the writes, the options and the kills. The default is taken from the clock.
@@ -411,6 +412,18 @@ fn compare(
         let report = Report::new(plan.workload.seed(), plan.nodes());
         let warnings = vec!["if you have removed the store, its disk is not to blame".into()];
         return Ok(Report { finding: Some(finding), warnings, ..report });
+    }
+
+    if let Some(finding) = lost_replicas::find(&plan, &synced)? {
+        return Ok(Report {
+            finding: Some(finding),
+            warnings: vec![
+                "if you have removed or replaced files, their disk is not to blame".into(),
+            ],
+            store_bytes: directory.store_bytes(),
+            kept_dir: Some(path.into()),
+            ..Report::new(plan.workload.seed(), plan.nodes())
+        });
     }
 
     let ledger = Arc::new(Mutex::new(Ledger::with(synced)));

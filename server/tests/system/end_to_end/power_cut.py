@@ -162,8 +162,9 @@ def fuzz_control(parsed, directory, witness, sabotage, flags=()):
         # A file system that has lost flushed writes may be too damaged for a verdict.
         with new_disk(directory, "ext4") as disk, contextlib.suppress(CannotRun):
             code, verdict = fuzz_round(parsed, disk, witness, rng, sabotage, flags)
-            if code == BAD and verdict["lost"]:
-                return {"lost_or_wrong": verdict["lost"], **verdict}
+            # A lost replica is a loss too, but has no count of writes.
+            if code == BAD and verdict["failure"]["kind"] == "lost write":
+                return {"lost_or_wrong": max(verdict["lost"], 1), **verdict}
     return {"lost_or_wrong": 0}
 
 

@@ -1,4 +1,4 @@
-//! The child process, which is the only one that opens the store.
+//! The child process, which is the only one that opens the store for writing.
 //!
 //! 1. It opens the store, and counts the writes of each writer.
 //! 2. It checks that none of the acknowledged ones is missing, and reads all that no earlier child
@@ -14,6 +14,8 @@
 mod options;
 #[cfg(feature = "replicated")]
 mod replica;
+#[cfg(feature = "replicated")]
+mod rollback;
 mod store;
 
 use std::fs::File;
@@ -33,6 +35,8 @@ use strandline_disk::random::Random;
 use strandline_engine::{EngineOptions, GroupId};
 
 use self::options::pick;
+#[cfg(feature = "replicated")]
+pub(super) use self::rollback::find_rollback;
 use self::store::{Access, Result, Store, require};
 use super::directory::remove_tree;
 use super::life::{Activity, BACKUP, COPY, Event, Job, Order, Plan, STORE, Stop, Task};

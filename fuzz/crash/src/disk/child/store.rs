@@ -161,7 +161,7 @@ fn key(prefix: &str, slot: usize) -> String {
     format!("{prefix}{slot:04}")
 }
 
-fn head_key(writer: &Writer) -> String {
+pub(super) fn head_key(writer: &Writer) -> String {
     format!("{:02}", writer.id())
 }
 

@@ -87,12 +87,13 @@ impl Client {
         replaces: bool,
         ledger: Arc<Mutex<Ledger>>,
     ) -> Result<Reporter> {
+        let nodes = run.replicas.as_ref().map_or(1, |replicas| replicas.ports.len());
         self.tell(&Request::Begin { run: Box::new(run), replaces })?;
 
         let shared = Arc::new(Shared::default());
         let state = Arc::clone(&shared);
         let thread = std::thread::spawn(move || {
-            if let Err(error) = self.report(&ledger, &state) {
+            if let Err(error) = self.report(&ledger, &state, nodes) {
                 state.failure.get_or_init(|| error.to_string());
             }
             self
@@ -100,7 +101,7 @@ impl Client {
         Ok(Reporter { shared, thread })
     }
 
-    fn report(&mut self, ledger: &Mutex<Ledger>, shared: &Shared) -> Result<()> {
+    fn report(&mut self, ledger: &Mutex<Ledger>, shared: &Shared, nodes: usize) -> Result<()> {
         let mut reported = Counts::default();
         let mut last_report = Instant::now();
         loop {
@@ -112,7 +113,11 @@ impl Client {
 
             if synced != reported || last_report.elapsed() >= HEARTBEAT || is_last {
                 self.tell(&Request::Synced { counts: Box::new(synced), idle_ms })?;
-                shared.has_reported_writes.store(synced != Counts::default(), SeqCst);
+
+                // `--verify` can miss the replica of a node only if that has acknowledged a write.
+                let has_written =
+                    |node| synced.iter().skip(node).step_by(nodes).any(|count| *count > 0);
+                shared.has_reported_writes.store((0..nodes).all(has_written), SeqCst);
                 reported = synced;
                 last_report = Instant::now();
                 *lock(&shared.last_reply) = Some(last_report);
@@ -159,6 +164,7 @@ impl Reporter {
         self.shared.check()
     }
 
+    /// Returns whether the witness has heard of a write from every node.
     pub(in crate::disk) fn has_reported_writes(&self) -> bool {
         self.shared.has_reported_writes.load(SeqCst)
     }

@@ -282,6 +282,10 @@ fn unknown(id: Option<u64>, place: &Place, entries: &[Entry]) -> String {
                  run was in {dir:?} on {host:?}"
             )
         }
+        (None, None, None) => "does not know this run, and the directory holds none; check --dir, \
+                               and use the witness that the run has reported to; if that was \
+                               restarted, repeat the test"
+            .into(),
         _ => "does not know this run, so there is no verdict; use the witness that the run has \
               reported to; if that was restarted, repeat the test"
             .into(),
