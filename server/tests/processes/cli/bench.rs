@@ -101,14 +101,14 @@ fn interrupt_a_run(signal: Signal) {
     command.args(["bench", "--seconds", "3600", "--dir"]).arg(temp.path());
     let mut child = command.arg("--report").arg(temp.path().join("report.html")).spawn().unwrap();
 
-    // The unfinished report comes first, and then the directory of a measurement.
-    let files = || temp.path().read_dir().unwrap().count();
-    await_true("two files", || {
+    // The run first tries whether it can write the report, and then makes its directory.
+    let files = || temp.path().read_dir().unwrap().map(|entry| entry.unwrap().path());
+    await_true("the run's directory", || {
         assert_eq!(child.try_wait().unwrap(), None);
-        files() >= 2
+        files().any(|path| path.is_dir())
     });
     kill_process(Pid::from_child(&child), signal).unwrap();
 
     assert_eq!(child.wait().unwrap().code(), Some(3));
-    assert_eq!(files(), 0);
+    assert_eq!(files().count(), 0);
 }
