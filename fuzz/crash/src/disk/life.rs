@@ -122,7 +122,7 @@ pub(super) enum Activity {
     FaultInSnapshot,
 }
 
-/// What the parent asks of a running child.
+/// A request from the parent to a running child.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Order {
     Close,

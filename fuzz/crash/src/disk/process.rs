@@ -43,7 +43,7 @@ pub(super) struct Ledger {
     first_failure: Option<Instant>,
 }
 
-/// What one child has reported.
+/// The reports of one child.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LifeState {
     pub is_opening: bool,

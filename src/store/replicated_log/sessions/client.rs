@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bitmap_session_is_replaced_only_when_none_of_its_requests_is_in_doubt() {
+    fn a_bitmap_session_is_replaced_only_when_all_its_requests_have_an_outcome() {
         let mut session = Session::new(NodeId(1), 7);
         session.begin_opening(1).unwrap();
         session.finish_attempt(completion(1, &Ok(Outcome::Done)));

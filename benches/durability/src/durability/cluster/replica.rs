@@ -171,7 +171,7 @@ pub(crate) fn serve_parent() -> Error {
     let dir = setup.dir.clone();
     std::thread::spawn(move || {
         await_end();
-        // Executing another program stops the threads of the store, which could create files anew.
+        // Executing another program stops the threads of the store, which could create new files.
         let _ = Command::new("rm").arg("-rf").arg(dir).exec();
         std::process::exit(EXIT_CANNOT.into());
     });

@@ -20,7 +20,7 @@ pub(in crate::disk) const GAP_MS_MAX: u64 = 1000;
 /// A shorter gap can be one slow sync, but above this length it gets a warning.
 const GAP_MS_WARNING: u64 = 200;
 
-/// What an intact store proves.
+/// The conclusion that an intact store allows about its disk.
 #[derive(Debug)]
 pub(in crate::disk) enum Evidence {
     /// The disk passes, with these warnings.
