@@ -23,10 +23,10 @@
 //!
 //! raft-rs 0.7.0 lacks the change tikv/raft-rs#557. A delayed rejection that reaches a leader while
 //! it probes a peer can therefore move the peer's next index to or below its match index. That is
-//! safe, because commitment, the commit gate and heartbeats use only the match index, and this crate
-//! never reads the next index. The leader sends entries that the peer already has, or a snapshot if
-//! they are trimmed. Each acknowledgement moves the next index forward again, at least to the peer's
-//! commit index, and each heartbeat resumes the probe. The cost is a delay for that one peer.
+//! safe, because commitment, the commit gate and heartbeats use only the match index, and the next
+//! index only decides what is sent. The leader sends entries that the peer already has, or a snapshot
+//! if they are trimmed. The next acknowledgement ends the probe, and the leader continues after the
+//! match index. The cost is a delay for that one peer.
 
 mod commit_gate;
 mod members;
@@ -566,11 +566,16 @@ impl Consensus {
         let is_pre_vote = raw.get_msg_type() == MessageType::MsgRequestPreVote;
         let candidate_term = is_pre_vote.then(|| Term(raw.term.saturating_sub(1)));
         let committed = self.committed();
-        let result = self.node.step(raw);
+        let result = self.step(raw);
         if let Some(term) = candidate_term.filter(|_| self.committed() > committed) {
             self.raise_term(term);
         }
 
+        self.finish_step(result)
+    }
+
+    /// Must follow the step in which raft-rs has handled a peer's message, with this result.
+    fn finish_step(&mut self, result: raft_rs::Result<()>) -> Result<()> {
         self.reset_election_timeout();
         match result {
             // Messages from removed members and late messages are harmless.

@@ -4,7 +4,19 @@
 //! resets it for a peer that may have lost entries, and `replica/space.rs` pauses the appends to a
 //! peer whose disk is full. A *probe* here is the state in which raft-rs sends one append at a
 //! time.
+//!
+//! # Lost appends
+//!
+//! A peer whose window is full, or whose probe is unanswered, may be slow or may have lost the
+//! appends. raft-rs sends it one more append for each heartbeat that it answers. That fails in two
+//! ways. Heartbeats overtake appends, so a slow link gets new data faster than it can carry it. And
+//! if the window has shrunk from 256 to 4, the first append leaves only after 252 heartbeats.
+//!
+//! Such a peer therefore gets an append without entries, as in etcd's Raft since version 3.6. It
+//! travels behind the others. If they have arrived, its acknowledgement covers them all. If not, it
+//! is refused, and Raft goes back to the peer's last entry.
 
+use raft_rs::eraftpb::{Message as Raw, MessageType};
 use raft_rs::{ProgressState, StateRole};
 
 use super::Consensus;
@@ -135,19 +147,89 @@ impl Consensus {
     /// Passes the answer to a heartbeat to Raft, and keeps the appends to its sender
     /// [paused](Self::is_paused_after). The answer still counts for the quorum and for reads.
     pub(crate) fn receive_paused(&mut self, from: ReplicaId, answer: Message) -> Result<()> {
-        // raft-rs resumes a probe and reads its entries in the same call, with no hook in between.
+        let Some(answer) = self.decode(from, answer) else { return Ok(()) };
+        let result = self.step_without_append(answer);
+        self.finish_step(result)
+    }
+
+    /// Passes a message to raft-rs, and handles [lost appends](self#lost-appends).
+    pub(super) fn step(&mut self, raw: Raw) -> raft_rs::Result<()> {
+        let is_for_leader = self.is_leader() && raw.term == self.node.raft.term;
+        let peer = raw.from;
+
+        match raw.get_msg_type() {
+            MessageType::MsgHeartbeatResponse if is_for_leader => {
+                let Some(append) = self.empty_append_to_paused(peer) else {
+                    return self.node.step(raw);
+                };
+                self.node.raft.msgs.push(append);
+                self.step_without_append(raw)
+            }
+            MessageType::MsgAppendResponse if is_for_leader && !raw.reject => {
+                let last = raw.index;
+                self.node.step(raw)?;
+                self.end_probe(peer, last);
+                Ok(())
+            }
+            _ => self.node.step(raw),
+        }
+    }
+
+    /// Returns an append without entries that follows all earlier ones, if Raft is waiting for the
+    /// peer to answer those. Returns `None` if the peer needs a snapshot.
+    fn empty_append_to_paused(&self, peer: u64) -> Option<Raw> {
+        let raft = &self.node.raft;
+        let progress = raft.prs().get(peer)?;
+        if !progress.is_paused()
+            || progress.state == ProgressState::Snapshot
+            || progress.next_idx < self.log().first()
+        {
+            return None;
+        }
+
+        let previous = progress.next_idx - 1;
+        Some(Raw {
+            msg_type: MessageType::MsgAppend,
+            from: self.id,
+            to: peer,
+            term: raft.term,
+            index: previous,
+            log_term: self.log().term(previous)?,
+            commit: raft.raft_log.committed,
+            ..Raw::default()
+        })
+    }
+
+    /// Passes the answer to a heartbeat to raft-rs, and leaves its paused sender paused.
+    fn step_without_append(&mut self, answer: Raw) -> raft_rs::Result<()> {
+        let peer = answer.from;
+        let Some(progress) = self.node.raft.mut_prs().get_mut(peer) else { return Ok(()) };
+
+        // raft-rs resumes the peer and reads its entries in the same call, with no hook in between.
         // The only peer that it leaves alone is one that is receiving a snapshot, so the peer has
         // that state during the call.
-        if let Some(progress) = self.node.raft.mut_prs().get_mut(from.0) {
-            progress.state = ProgressState::Snapshot;
-        }
-        let result = self.receive(from, answer);
+        let state = std::mem::replace(&mut progress.state, ProgressState::Snapshot);
+        let was_paused = progress.paused;
+        let result = self.node.step(answer);
 
-        if let Some(progress) = self.node.raft.mut_prs().get_mut(from.0) {
-            progress.state = ProgressState::Probe;
-            progress.pause();
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(peer) {
+            progress.state = state;
+            progress.paused = was_paused;
         }
         result
+    }
+
+    /// Resumes the appends to a probed peer that has confirmed the entries up to `last`. raft-rs does
+    /// so only if the match index rises, which an append without entries may not achieve.
+    fn end_probe(&mut self, peer: u64, last: u64) {
+        let is_leader = self.is_leader();
+        let Some(progress) = self.node.raft.mut_prs().get_mut(peer) else { return };
+
+        let is_waiting = progress.state == ProgressState::Probe && progress.paused;
+        if is_leader && is_waiting && last + 1 >= progress.next_idx {
+            progress.become_replicate();
+            self.node.raft.send_append(peer);
+        }
     }
 
     /// Records which peers are active and adjusts their windows. Called before each tick.

@@ -2,6 +2,7 @@
 
 mod apply;
 mod basics;
+mod flow_control;
 mod invalid_messages;
 mod lag;
 mod leases;
