@@ -47,7 +47,7 @@
 //! | seek, and change direction | [`Keyspace::cursor`] |
 //! | list keys without reading values | [`Iter::keys`], [`Iter::sizes`] |
 //! | read and then write safely | [`Db::transact`], [`Keyspace::compare_and_swap`] |
-//! | use async code, on any runtime | [`Keyspace::get_async`], [`Keyspace::put_async`], [`Db::transact_async`] |
+//! | use async code, on any runtime | [`Keyspace::get_async`], [`Keyspace::range_async`], [`Keyspace::put_async`], [`Db::transact_async`] |
 //! | run your own state machine | `Machine`, with the feature `typed` |
 //! | run a task only on the leader | [`Db::leadership`] |
 //! | write any amount of data atomically | [`Db::ingest`] |
@@ -104,6 +104,7 @@ pub use bulk::ingest::Ingestion;
 pub use changes::{Change, ChangeFeed, Commit, Position};
 pub use db::Db;
 pub use error::{CommandError, Error, Result, StorageError};
+pub use handles::async_iter::AsyncIter;
 pub use handles::batch::Batch;
 pub use handles::cursor::Cursor;
 pub use handles::iter::Iter;

@@ -5,6 +5,7 @@
 
 use std::iter::FusedIterator;
 use std::marker::PhantomData;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use strandline_engine::{Direction, KeyspaceId};
@@ -23,7 +24,8 @@ use crate::{Bytes, Error, KeyType, Result, ValueType};
 /// It reads the store as it was when the iterator was created, borrows nothing, and can move to
 /// another thread. It ends after its first error, which is [`Error::Closed`] once the store has
 /// been [closed](crate::Db::close). Like a [`Snapshot`](crate::Snapshot), it keeps old data from
-/// being freed while it exists.
+/// being freed while it exists. It blocks on the disk, so async code should use an
+/// [`AsyncIter`](crate::AsyncIter).
 ///
 /// ```
 /// # let dir = tempfile::tempdir()?;
@@ -87,24 +89,40 @@ impl Scan {
     pub(super) fn step(&mut self, layout: &Layout, direction: Direction) -> Result<Option<Row>> {
         loop {
             let row = self.merge.step(direction).map_err(Error::from);
-            if let Some(recorder) = &mut self.recorder {
-                recorder.record(&mut self.merge, direction, matches!(row, Ok(Some(_))));
-            }
-
-            let Some((key, content)) = row.inspect_err(|error| self.note_error(error))? else {
-                return Ok(None);
-            };
-            if !layout.expires() {
-                return Ok(Some((key, content)));
-            }
-            if let Some((deadline, value)) = layout.live(content.into_value(), self.now_ms)? {
-                if let Some(recorder) = &self.recorder {
-                    recorder.record_live(&key, deadline);
-                }
-                let key = layout.key_of(key).expect("the scan covers only data rows");
-                return Ok(Some((key, Content::Value(value))));
+            if let ControlFlow::Break(row) = self.accept(layout, direction, row)? {
+                return Ok(row);
             }
         }
+    }
+
+    /// Records a step of the merge. Returns the outcome of the scan's step, unless the row has
+    /// expired.
+    #[inline(always)]
+    pub(super) fn accept(
+        &mut self,
+        layout: &Layout,
+        direction: Direction,
+        row: Result<Option<Row>>,
+    ) -> Result<ControlFlow<Option<Row>>> {
+        if let Some(recorder) = &mut self.recorder {
+            recorder.record(&mut self.merge, direction, matches!(row, Ok(Some(_))));
+        }
+
+        let Some((key, content)) = row.inspect_err(|error| self.note_error(error))? else {
+            return Ok(ControlFlow::Break(None));
+        };
+        if !layout.expires() {
+            return Ok(ControlFlow::Break(Some((key, content))));
+        }
+        let Some((deadline, value)) = layout.live(content.into_value(), self.now_ms)? else {
+            return Ok(ControlFlow::Continue(()));
+        };
+
+        if let Some(recorder) = &self.recorder {
+            recorder.record_live(&key, deadline);
+        }
+        let key = layout.key_of(key).expect("the scan covers only data rows");
+        Ok(ControlFlow::Break(Some((key, Content::Value(value)))))
     }
 }
 

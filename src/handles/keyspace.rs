@@ -16,8 +16,8 @@ use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::store::cleaning::orphans;
 use crate::{
-    AsKey, AsPrefix, AsValue, Batch, Bytes, ChangeFeed, Error, Iter, KeyRange, KeyType, Position,
-    Readable, Result, ValueType, View,
+    AsKey, AsPrefix, AsValue, AsyncIter, Batch, Bytes, ChangeFeed, Error, Iter, KeyRange, KeyType,
+    Position, Readable, Result, ValueType, View,
 };
 
 /// An ordered map from keys to values within a store. See [`Db::keyspace`](crate::Db::keyspace).
@@ -183,6 +183,22 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
     /// Iterates over the pairs whose keys start with `prefix`, as of this moment.
     pub fn prefix(&self, prefix: impl AsPrefix<K>) -> Iter<K, V> {
         Readable::prefix(self, prefix)
+    }
+
+    /// Like [`iter`](Keyspace::iter), but does not block on the disk or the network. It reads the
+    /// keyspace as of the moment at which the future completes. See [`AsyncIter`].
+    pub async fn iter_async(&self) -> AsyncIter<K, V> {
+        self.as_view().iter_async().await
+    }
+
+    /// Like [`range`](Keyspace::range), but does not block. See [`AsyncIter`].
+    pub async fn range_async(&self, range: impl KeyRange<K>) -> AsyncIter<K, V> {
+        self.as_view().range_async(range).await
+    }
+
+    /// Like [`prefix`](Keyspace::prefix), but does not block. See [`AsyncIter`].
+    pub async fn prefix_async(&self, prefix: impl AsPrefix<K>) -> AsyncIter<K, V> {
+        self.as_view().prefix_async(prefix).await
     }
 
     /// Returns a [`Cursor`](crate::Cursor) that is limited to `range`, as of this moment. Pass `..`

@@ -4,6 +4,7 @@
 //! are encoded by `batch`. These modules translate between the program's *keys* and the engine's
 //! *rows*, which differ only in a keyspace whose keys expire; see `keys::layout`.
 
+pub(crate) mod async_iter;
 pub(crate) mod batch;
 pub(crate) mod cursor;
 pub(crate) mod iter;

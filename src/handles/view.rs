@@ -14,7 +14,7 @@ use super::iter::Scan;
 use crate::keys::layout::Deadline;
 use crate::keys::range::Bounds;
 use crate::{
-    AsKey, AsPrefix, Bytes, Cursor, Iter, KeyRange, KeyType, Keyspace, Result, Snapshot,
+    AsKey, AsPrefix, AsyncIter, Bytes, Cursor, Iter, KeyRange, KeyType, Keyspace, Result, Snapshot,
     Transaction, Value, ValueType,
 };
 
@@ -135,7 +135,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
 }
 
 /// One keyspace within a snapshot or a transaction. Its methods are those of [`Readable`], which
-/// has an example, and the async forms of the point reads.
+/// has an example, and the async forms of the point reads and scans.
 #[derive(Debug)]
 pub struct View<'a, K = Bytes, V = Bytes> {
     keyspace: &'a Keyspace<K, V>,
@@ -219,6 +219,33 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         let mut rows = [None];
         let now_ms = self.rows_async(&keys, wanted, &mut rows).await?;
         Ok(self.live(self.id()?, &keys[0], rows[0].take(), now_ms)?.is_some())
+    }
+
+    /// Like [`iter`](Readable::iter), but does not block on the disk or the network. See
+    /// [`AsyncIter`].
+    pub async fn iter_async(self) -> AsyncIter<K, V> {
+        self.scan_async(Ok(Bounds::default())).await
+    }
+
+    /// Like [`range`](Readable::range), but does not block. See [`AsyncIter`].
+    pub async fn range_async(self, range: impl KeyRange<K>) -> AsyncIter<K, V> {
+        self.scan_async(Bounds::of(&range)).await
+    }
+
+    /// Like [`prefix`](Readable::prefix), but does not block. See [`AsyncIter`].
+    pub async fn prefix_async(self, prefix: impl AsPrefix<K>) -> AsyncIter<K, V> {
+        self.scan_async(prefix.to_prefix().map(|prefix| Bounds::of_prefix(&prefix))).await
+    }
+
+    async fn scan_async(self, bounds: Result<Bounds>) -> AsyncIter<K, V> {
+        let store = self.keyspace.store();
+        let scan = match self.source {
+            Source::Latest if bounds.is_ok() => {
+                Snapshot::new_async(store).await.view(self.keyspace).start_scan(bounds)
+            }
+            _ => self.start_scan(bounds),
+        };
+        AsyncIter::new(scan, store, Arc::clone(self.keyspace.layout()))
     }
 
     /// Fetches the row of each of `keys` into `rows`. Returns the time by which they expire.

@@ -234,6 +234,40 @@ impl Merge {
         self.skipped.take()
     }
 
+    pub(crate) fn view(&self) -> &Arc<View> {
+        &self.source.view
+    }
+
+    /// Returns whether the next step would read the view, unless a pair is
+    /// [supplied](Self::supply).
+    pub(crate) fn lacks_stored(&mut self, direction: Direction) -> bool {
+        !self.remaining.is_empty() && self.end(direction).next.is_none()
+    }
+
+    /// Returns a range around `key` in which the overlay has deleted every key of the view.
+    pub(crate) fn hiding(&self, key: &[u8]) -> Option<Bounds> {
+        self.source.overlay.skipped.covering(self.keyspace, key)
+    }
+
+    /// Takes the next pair of the view that is not [hidden](Self::hiding), from a caller that reads
+    /// the view itself. `has_skipped` says whether hidden ones came before it.
+    pub(crate) fn supply(&mut self, direction: Direction, found: Option<Row>, has_skipped: bool) {
+        if has_skipped {
+            self.note_skipped(direction, found.as_ref());
+        }
+        self.end(direction).next = Some(found);
+    }
+
+    /// Notes that the view has only deleted keys before `found`.
+    fn note_skipped(&mut self, direction: Direction, found: Option<&Row>) {
+        let passed = self.skipped.insert(self.remaining.clone());
+        match found {
+            Some((key, _)) if direction == Direction::Forward => passed.end = Some(key.clone()),
+            Some((key, _)) => passed.start = [key, &[0][..]].concat(),
+            None => {}
+        }
+    }
+
     fn end(&mut self, direction: Direction) -> &mut End {
         if direction == Direction::Forward { &mut self.front } else { &mut self.back }
     }
@@ -281,7 +315,7 @@ impl Merge {
 
     /// Returns the next pair of the view that the overlay has not deleted.
     fn next_stored(&mut self, direction: Direction) -> engine::Result<Option<Row>> {
-        let Self { source, keyspace, remaining, front, back, skipped, reads_values } = self;
+        let Self { source, keyspace, remaining, front, back, reads_values, .. } = self;
         let is_forward = direction == Direction::Forward;
         let start = |bounds: &Bounds| {
             source.view.scan(*keyspace, &Range { direction, ..bounds.to_range() })
@@ -316,12 +350,7 @@ impl Merge {
         };
 
         if hidden_by.is_some() {
-            let passed = skipped.insert(remaining.clone());
-            match &found {
-                Some((key, _)) if is_forward => passed.end = Some(key.clone()),
-                Some((key, _)) => passed.start = [key, &[0][..]].concat(),
-                None => {}
-            }
+            self.note_skipped(direction, found.as_ref());
         }
         Ok(found)
     }

@@ -8,6 +8,9 @@
 //!    disk reads are thus in flight at once, through io_uring where it is available.
 //! 3. The job sends each outcome to its future, which needs nothing from a runtime but its waker.
 //!
+//! A scan that misses queues the reading of one batch of rows (see `async_scan`). Its disk reads
+//! follow each other, so a job takes only one scan at a time, and leaves the next to another job.
+//!
 //! The job owns all that a read uses, so a future can be dropped at any time. Each store has its
 //! own queue and jobs, so a disk that hangs delays other stores only briefly.
 
@@ -57,7 +60,13 @@ impl<'a> Lookups<'a> {
 }
 
 /// A cold read in the queue.
-struct Request {
+enum Request {
+    Lookup(Lookup),
+    /// A read that waits for the disk by itself, and sends its own reply.
+    Alone(Box<dyn FnOnce() + Send>),
+}
+
+struct Lookup {
     view: Arc<View>,
     keyspace: KeyspaceId,
     key: Vec<u8>,
@@ -125,12 +134,37 @@ impl ColdReads {
         Ok(())
     }
 
+    /// Runs `read` in a job, and returns its result.
+    pub(super) async fn run_alone<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Clone + Send + 'static,
+    ) -> Result<T> {
+        let (reply, outcome) = async_channel::bounded(1);
+        let queued = read.clone();
+        let request = Request::Alone(Box::new(move || {
+            if !reply.is_closed() {
+                let _ = reply.try_send(queued());
+            }
+        }));
+        self.enqueue(request).await?;
+
+        match outcome.recv().await {
+            Ok(result) => Ok(result),
+            Err(_) if self.requests.is_closed() => Err(Error::Closed),
+            // The read has panicked. The caller now gets that panic, as from a blocking read.
+            Err(_) => Ok(read()),
+        }
+    }
+
     async fn submit(&self, lookups: Lookups<'_>, position: usize) -> Result<Receiver<Outcome>> {
         let Lookups { view, keyspace, keys, wanted } = lookups;
         let (reply, outcome) = async_channel::bounded(1);
         let key = keys[position].to_vec();
-        let mut request = Request { view: Arc::clone(view), keyspace, key, wanted, reply };
+        let lookup = Lookup { view: Arc::clone(view), keyspace, key, wanted, reply };
+        self.enqueue(Request::Lookup(lookup)).await.map(|()| outcome)
+    }
 
+    async fn enqueue(&self, mut request: Request) -> Result<()> {
         // A read listens before its last attempt, so that it cannot miss the room that a job makes.
         let mut room = None;
         loop {
@@ -140,7 +174,7 @@ impl ColdReads {
             // A full queue needs a job too, in case that the earlier reads could not create one.
             self.wake_idle_job()?;
             request = match sent {
-                Ok(()) => return Ok(outcome),
+                Ok(()) => return Ok(()),
                 Err(TrySendError::Closed(_)) => return Err(Error::Closed),
                 Err(TrySendError::Full(request)) => request,
             };
@@ -186,17 +220,28 @@ impl Shared {
     fn run_slice(&self, number: usize) -> Next {
         // Where the reads of a batch would only wait for each other, they are left to other jobs.
         let batch_len = if is_portable() { 1 } else { PointRead::IN_FLIGHT_MAX };
-        let queued = std::iter::from_fn(|| self.requests.try_recv().ok()).take(batch_len);
-        let mut batch: Vec<_> = queued.collect();
+        let mut batch = Vec::new();
+        let mut alone = None;
+        while batch.len() < batch_len && alone.is_none() {
+            match self.requests.try_recv() {
+                Ok(Request::Lookup(lookup)) => batch.push(lookup),
+                Ok(Request::Alone(read)) => alone = Some(read),
+                Err(_) => break,
+            }
+        }
 
         // A read that is woken but not polled leaves its room unused. Once the queue is empty, all
         // are therefore woken, or those behind it would wait for ever.
-        let woken = if self.requests.is_empty() { usize::MAX } else { batch.len() };
+        let taken = batch.len() + usize::from(alone.is_some());
+        let woken = if self.requests.is_empty() { usize::MAX } else { taken };
         self.room.notify_additional(woken);
         batch.retain(|request| !request.reply.is_closed());
 
         // A job that panics never runs again, and later reads would wait for it for ever.
         let _ = catch_unwind(AssertUnwindSafe(|| run_batch(batch)));
+        if let Some(read) = alone {
+            let _ = catch_unwind(AssertUnwindSafe(read));
+        }
 
         let mut idle = lock(&self.idle);
         if !self.requests.is_empty() {
@@ -207,8 +252,8 @@ impl Shared {
     }
 }
 
-fn run_batch(batch: Vec<Request>) {
-    let reads = batch.iter().map(|Request { view, keyspace, key, wanted, reply }| {
+fn run_batch(batch: Vec<Lookup>) {
+    let reads = batch.iter().map(|Lookup { view, keyspace, key, wanted, reply }| {
         (PointRead { view, keyspace: *keyspace, key, wanted: *wanted }, reply)
     });
     let Ok(()) = PointRead::run_together(reads, |reply, outcome| {
@@ -217,6 +262,9 @@ fn run_batch(batch: Vec<Request>) {
         Ok::<_, Infallible>(())
     });
 }
+
+#[cfg(test)]
+mod scan_tests;
 
 #[cfg(test)]
 mod tests {
@@ -235,7 +283,7 @@ mod tests {
     use crate::{Db, MemoryBudget, Options};
 
     /// The values of even keys go to a value file.
-    fn value(key: u8) -> Vec<u8> {
+    pub(super) fn value(key: u8) -> Vec<u8> {
         let mut value = vec![0; if key.is_multiple_of(2) { 3000 } else { 1000 }];
         Random::new(key.into()).fill(&mut value);
         value
@@ -251,7 +299,7 @@ mod tests {
     }
 
     /// Returns a store with threads, whose keys are all cold. Its disk has no page cache.
-    fn cold_store(options: Options) -> (Arc<SimulatedDisk>, Db) {
+    pub(super) fn cold_store(options: Options) -> (Arc<SimulatedDisk>, Db) {
         let disk = SimulatedDisk::new(1);
         let options = options.scrub_rate(0);
         let db = Db::open_on(disk.mount(), Path::new("/db"), &options, |_| PageCache::UNKNOWN);
@@ -261,7 +309,7 @@ mod tests {
     }
 
     /// Makes all jobs look busy, as with a slow disk, until the result is called.
-    fn hold_jobs(db: &Db) -> impl FnOnce() {
+    pub(super) fn hold_jobs(db: &Db) -> impl FnOnce() {
         let reads = &db.store().cold_reads;
         let idle = std::mem::take(&mut *lock(&reads.shared.idle));
         move || {
@@ -271,7 +319,7 @@ mod tests {
     }
 
     /// Polls a future once, which must leave it waiting.
-    fn started<F: Future>(future: F) -> Pin<Box<F>> {
+    pub(super) fn started<F: Future>(future: F) -> Pin<Box<F>> {
         let mut future = Box::pin(future);
         assert!(block_on(poll_once(&mut future)).is_none(), "the read waits for a job");
         future

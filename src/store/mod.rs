@@ -23,6 +23,7 @@
 //! | [`clock`] | notices when the clock is set back, and keeps the time of commands from following it |
 //! | [`fork`] | keeps a forked child away from the store |
 
+pub(crate) mod async_scan;
 pub(crate) mod catch_up;
 pub(crate) mod cleaning;
 pub(crate) mod clock;

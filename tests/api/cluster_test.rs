@@ -63,6 +63,8 @@ fn an_order_book_keeps_the_orders_of_commands_and_transactions() {
         };
         assert!(client.notes(|placed| placed.insert((number, price, receipt))));
         assert_eq!(orders.get_async(number).await?, Some((price, receipt)));
+        let scanned = orders.range_async(..=number).await.rev().next().await.transpose()?;
+        assert_eq!(scanned, Some((number, (price, receipt))));
 
         let leadership = db.leadership().next_async().await?;
         assert_eq!(leadership.is_leader, leadership.leader == Some(client.node()));

@@ -18,7 +18,7 @@ use crate::stats::StripedCount;
 use crate::table::ReadMode;
 use crate::table::pointer;
 use crate::tree::dead_ranges::DeadRanges;
-use crate::tree::visible::Visible;
+use crate::tree::visible::{Step, Visible};
 use crate::types::key::full_key;
 use crate::types::key::{CellKind, Found, FullRange};
 use crate::types::keyspace::Keyspaces;
@@ -193,10 +193,14 @@ impl State {
     /// Returns a cursor for a reader at `at`. It finds every cell within `range`, but may miss
     /// cells outside it. It keeps its memtables and tables alive.
     pub(crate) fn cursor(&self, at: Index, range: &FullRange) -> MergeCursor {
+        self.cursor_in(self.mode, at, range)
+    }
+
+    fn cursor_in(&self, mode: ReadMode, at: Index, range: &FullRange) -> MergeCursor {
         // An empty memtable has one leaf, for whose lock all scans would contend.
         let filled = self.memtables().filter(|memtable| !memtable.is_empty());
         let in_memory = filled.map(|memtable| Box::new(memtable.cursor(at)) as _);
-        let in_tables = self.version.cursors(range, self.mode).map(|cursor| Box::new(cursor) as _);
+        let in_tables = self.version.cursors(range, mode).map(|cursor| Box::new(cursor) as _);
         MergeCursor::new(in_memory.chain(in_tables).collect())
     }
 }
@@ -216,6 +220,30 @@ impl Iterator for Scan {
 
     fn next(&mut self) -> Option<Self::Item> {
         self.0.next()
+    }
+}
+
+/// A [`Scan`] whose steps do a bounded amount of work. See [`View::pausing_scan`].
+///
+/// A step subtracts each deleted key that it passes from `skips_left`, and pauses at 0. The next
+/// step continues from there. The scan ends after its first error.
+pub struct PausingScan {
+    visible: Visible<Arc<State>, MergeCursor>,
+    mode: ReadMode,
+}
+
+impl PausingScan {
+    /// Returns the next key and its value.
+    pub fn next_value(&mut self, skips_left: &mut usize) -> Option<Result<Step<Value>>> {
+        let mode = self.mode;
+        self.visible.next_or_pause(skips_left, |state: &State, key: &[u8], newest| {
+            state.visible_value_in(mode, key, newest)
+        })
+    }
+
+    /// Returns the next key and the length of its value, without reading a value file.
+    pub fn next_len(&mut self, skips_left: &mut usize) -> Option<Result<Step<usize>>> {
+        self.visible.next_or_pause(skips_left, State::visible_len)
     }
 }
 
@@ -290,6 +318,16 @@ impl View {
     pub fn scan(&self, keyspace: KeyspaceId, range: &Range) -> Scan {
         let state = Arc::clone(&self.state);
         Scan(Visible::new(State::cursor, state, self.index, keyspace, range))
+    }
+
+    /// Like [`scan`](View::scan), for a thread that has other work too. Unless the scan `may_wait`,
+    /// it fails with [`Error::NotInMemory`](crate::Error::NotInMemory) where it would need the
+    /// disk.
+    pub fn pausing_scan(&self, keyspace: KeyspaceId, range: &Range, may_wait: bool) -> PausingScan {
+        let mode = if may_wait { self.state.mode } else { ReadMode::InMemory };
+        let cursor = |state: &State, at, range: &FullRange| state.cursor_in(mode, at, range);
+        let state = Arc::clone(&self.state);
+        PausingScan { visible: Visible::new(cursor, state, self.index, keyspace, range), mode }
     }
 
     fn visible(&self, keyspace: KeyspaceId, range: &Range) -> Visible<&State, MergeCursor> {

@@ -29,13 +29,16 @@ const RECORD_EVERY: usize = 32;
 
 /// Turns a full key and its newest cell into the value or its length, or into `None` if the key is
 /// deleted.
-trait Resolve<T>: Fn(&State, &[u8], Option<Found>) -> Result<Option<T>> {}
+pub(crate) trait Resolve<T>: Fn(&State, &[u8], Option<Found>) -> Result<Option<T>> {}
 
 impl<T, F: Fn(&State, &[u8], Option<Found>) -> Result<Option<T>>> Resolve<T> for F {}
 
-/// A visible key with its value or length, or the key at which the scan has paused.
-enum Step<T> {
+/// A step of a [`PausingScan`](crate::PausingScan).
+#[derive(Debug)]
+pub enum Step<T> {
+    /// A key, with its value or the length of its value.
     Found(Vec<u8>, T),
+    /// The scan may skip no more deleted keys. This is the first key that it has not examined.
     Paused(Vec<u8>),
 }
 
@@ -107,6 +110,20 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
             Step::Found(key, len) => (key, len),
             Step::Paused(_) => unreachable!("a scan with a limit is read with `next_item`"),
         }))
+    }
+
+    /// Takes a step that subtracts each deleted key from `skips_left`, and pauses at 0. Unlike
+    /// after [`limit_skips`](Visible::limit_skips), the scan can continue after a pause.
+    pub(crate) fn next_or_pause<T>(
+        &mut self,
+        skips_left: &mut usize,
+        resolve: impl Resolve<T>,
+    ) -> Option<Result<Step<T>>> {
+        self.skips_left = *skips_left;
+        let step = self.next_with(resolve);
+        *skips_left = self.skips_left;
+        self.has_ended = !matches!(step, Some(Ok(_)));
+        step
     }
 
     fn next_with<T>(&mut self, resolve: impl Resolve<T>) -> Option<Result<Step<T>>> {

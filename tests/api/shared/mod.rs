@@ -5,6 +5,7 @@
 //! for a local store.
 
 mod arguments;
+mod async_scans;
 mod basics;
 mod changes;
 mod commands;
