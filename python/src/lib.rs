@@ -500,6 +500,15 @@ impl Store {
         run(py, || Ok(self.group()?.status()?.leader))
     }
 
+    fn preferred_leader(&self, py: Python<'_>) -> Result<Option<u64>> {
+        run(py, || Ok(self.group()?.status()?.preferred_leader))
+    }
+
+    fn set_preferred_leader(&self, py: Python<'_>, id: Option<u64>) -> Result<()> {
+        let group = self.group()?;
+        self.waiting.run(py, move || group.set_preferred_leader(id))
+    }
+
     fn remove_node(&self, py: Python<'_>, id: u64) -> Result<()> {
         let group = self.group()?;
         self.waiting.run(py, move || group.remove_node(id))

@@ -501,6 +501,17 @@ class Db(Keyspace):
         """Returns the id of a replicated store's leader, if one is known."""
         return self._source.leader()
 
+    def preferred_leader(self) -> int | None:
+        """Returns the id of the node that should lead while it is healthy, if one was chosen."""
+        return self._source.preferred_leader()
+
+    def set_preferred_leader(self, id: int | None) -> None:
+        """Makes the node `id` lead whenever it is healthy, or with `None` lets any node lead.
+
+        The cluster stores the choice, so it survives restarts. The call does not wait for the leader to change.
+        """
+        self._source.set_preferred_leader(id)
+
     def remove_node(self, id: int) -> None:
         self._source.remove_node(id)
 

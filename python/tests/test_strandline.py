@@ -333,6 +333,11 @@ for number in itertools.count():
         nodes[1][b"before"] = b""
         while (leader := nodes[1].leader()) is None:
             pass
+        self.assertRaises(ValueError, nodes[1].set_preferred_leader, 9)
+        for preferred in (leader, None):
+            nodes[1].set_preferred_leader(preferred)
+            self.assertEqual(nodes[1].preferred_leader(), preferred)
+
         nodes.pop(leader).close()
         first, second = nodes.values()
         first[b"later"] = b""

@@ -28,6 +28,8 @@ pub struct Status {
     pub node: u64,
     /// The leader, if one is known.
     pub leader: Option<u64>,
+    /// The node that [should lead](Group::set_preferred_leader) while it is healthy, if any.
+    pub preferred_leader: Option<u64>,
     /// The Raft term, which rises with every election.
     pub term: u64,
     /// The nodes that vote, including witnesses, in ascending order.
@@ -108,6 +110,7 @@ impl Group {
             id: host.group().id().0,
             node: host.node().id().0,
             leader: status.leader.map(|leader| leader.0),
+            preferred_leader: host.group().preferred_leader().map(|node| node.0),
             term: raft.term.0,
             voters: members(false),
             learners: members(true),
@@ -169,7 +172,39 @@ impl Group {
         Ok(raised.ok_or(crate::Error::Unknown)??.0)
     }
 
-    /// Makes the voter `to` the leader without losing a write. Call this on the leader.
+    /// Makes `node` the leader whenever it is healthy, or with `None` lets any node lead. Call this
+    /// on any node. The cluster stores one choice for each store, and the last call wins. It lasts
+    /// through restarts, until that node is removed or the leadership is
+    /// [transferred](Self::transfer_leadership) to another.
+    ///
+    /// The call returns once the choice is stored. A leader hands over when it has led for 20
+    /// election timeouts and `node` is a voter that has caught up, whose disk is neither full nor
+    /// slow. A node that keeps losing the leadership must first stay healthy for 15 s to 8 minutes.
+    ///
+    /// ```
+    /// # use strandline::{Db, replicated::NodeOptions};
+    /// # let dir = tempfile::tempdir()?;
+    /// # let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+    /// # let node = NodeOptions::new(&address, &address).init(true);
+    /// # let db = Db::options().replicated(node).open(&dir)?;
+    /// let group = db.group().expect("the store is replicated");
+    /// let own = group.status()?.node;
+    /// group.set_preferred_leader(Some(own))?;
+    /// assert_eq!(group.status()?.preferred_leader, Some(own));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidArgument`](crate::Error::InvalidArgument) if `node` is a witness or is not in this
+    /// group. After [`Unknown`](crate::Error::Unknown), call again.
+    pub fn set_preferred_leader(&self, node: Option<u64>) -> Result<()> {
+        Ok(self.replica()?.real_host()?.group().set_preferred_leader(node.map(NodeId))?)
+    }
+
+    /// Makes the voter `to` the leader without losing a write. Call this on the leader. If the
+    /// store has a [preferred leader](Self::set_preferred_leader), `to` takes its place, so that
+    /// the transfer is not undone.
     ///
     /// # Errors
     ///

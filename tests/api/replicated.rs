@@ -336,6 +336,41 @@ fn a_node_that_needs_a_snapshot_converges_while_writes_continue() {
     }
 }
 
+#[test]
+#[ignore = "slow"]
+fn preferred_leader_returns() {
+    let cluster = Cluster::new(3);
+    let election_timeout = Duration::from_millis(150);
+    let open = |id| cluster.open_with(id, cluster.options(id).election_timeout(election_timeout));
+    let mut nodes = Vec::from([1, 2, 3].map(|id| open(id).unwrap()));
+    let group = nodes[0].group().unwrap();
+    let preferred = || group.status().unwrap().preferred_leader;
+    let await_leader = |id| wait_for(|| (group.status().unwrap().leader == Some(id)).then_some(()));
+    assert_eq!(preferred(), None);
+
+    for id in [3, 2] {
+        group.set_preferred_leader(Some(id)).unwrap();
+        assert_eq!(preferred(), Some(id));
+        await_leader(id);
+
+        nodes.remove(id as usize - 1).close().unwrap();
+        nodes[0].put("key", "").unwrap();
+        nodes.insert(id as usize - 1, open(id).unwrap());
+        await_leader(id);
+    }
+
+    let refused = group.set_preferred_leader(Some(9));
+    assert!(matches!(refused, Err(Error::InvalidArgument(_))), "{refused:?}");
+    assert_eq!(preferred(), Some(2));
+
+    // A transfer has replaced the preference by the time that it returns.
+    let second = nodes[1].group().unwrap();
+    wait_for(|| second.transfer_leadership(3).ok());
+    assert_eq!(second.status().unwrap().preferred_leader, Some(3));
+    group.set_preferred_leader(None).unwrap();
+    assert_eq!(preferred(), None);
+}
+
 /// Regression: the feed noticed the gap only after the next write.
 #[test]
 #[ignore = "slow"]

@@ -168,13 +168,45 @@ impl GroupHandle {
         self.wait_until(|status| id == status.nodes.own || status.nodes.get(id).is_none())
     }
 
-    /// Makes the voter `to` the leader without losing a write. Call this on the leader.
+    /// Makes `node` lead whenever it is healthy and has caught up, or removes the preference. This
+    /// returns once the cluster map has the choice, and does not wait for a transfer.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Map`]. The change is refused unless `node` is a member that holds data. After
+    /// [`ChangeError::Unknown`], call again.
+    pub fn set_preferred_leader(&self, node: Option<NodeId>) -> Result<()> {
+        let control = &self.replicated().ok_or_else(not_in_cluster)?.control;
+        block_on(control.change(MapChange::SetPreferredLeader { group: self.id(), node }))?;
+        Ok(())
+    }
+
+    /// The node that the cluster map prefers as the leader, if any.
+    pub fn preferred_leader(&self) -> Option<NodeId> {
+        self.replicated()?.control.map()?.groups.get(&self.id())?.preferred_leader
+    }
+
+    /// Makes the voter `to` the leader without losing a write. Call this on the leader. If the
+    /// group has a preferred leader, `to` takes its place.
     ///
     /// # Errors
     ///
     /// [`NotLeader`](crate::Refusal::NotLeader) names the leader. [`Error::Unknown`] means that the
-    /// transfer did not finish within the request timeout.
+    /// transfer did not finish within the request timeout, or that the preference may undo it.
     pub fn transfer_leadership(&self, to: NodeId) -> Result<()> {
+        let instead_of = self.preferred_leader().filter(|preferred| *preferred != to);
+        self.await_transfer(to)?;
+
+        // The replica proposes the same change. If this call did not wait for it, it could replace
+        // a preference that the caller sets next.
+        if let Some(group) = self.replicated().filter(|_| instead_of.is_some()) {
+            let change = MapChange::PreferLeader { group: self.id(), node: to, instead_of };
+            block_on(group.control.change(change)).map_err(|_| Error::Unknown)?;
+        }
+        Ok(())
+    }
+
+    fn await_transfer(&self, to: NodeId) -> Result<()> {
         let began = Instant::now();
         let timeout = self.inner.request_timeout;
         let mut was_accepted = false;

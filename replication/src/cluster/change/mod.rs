@@ -180,6 +180,13 @@ pub enum MapChange {
         /// The change has no effect unless this is the current preference.
         instead_of: Option<NodeId>,
     },
+    /// Sets or removes a group's preferred leader, whatever it was before.
+    SetPreferredLeader {
+        /// The group.
+        group: GroupId,
+        /// The node that should lead, if any.
+        node: Option<NodeId>,
+    },
     /// Rebuilds a group that has lost its majority from one survivor's log. Entries that this log
     /// lacks are lost. All replicas get new ids, which fences the ones that are not named here.
     RecoverGroup {
@@ -410,6 +417,9 @@ impl ClusterMap {
             }
             MapChange::PreferLeader { group, node, instead_of } => {
                 replicas::prefer_leader(self, *group, *node, *instead_of)
+            }
+            MapChange::SetPreferredLeader { group, node } => {
+                replicas::set_preferred_leader(self, *group, *node)
             }
             MapChange::RecoverGroup { group, seed, last, others } => {
                 replicas::recover(self, *group, seed, *last, others)

@@ -95,6 +95,23 @@ pub(super) fn prefer_leader(
     Ok(())
 }
 
+pub(super) fn set_preferred_leader(
+    map: &mut ClusterMap,
+    group: GroupId,
+    node: Option<NodeId>,
+) -> Result<(), MapError> {
+    let plan = map.plan_mut(group)?;
+    if let Some(node) = node
+        && plan.placement_on(node).is_none_or(|placement| placement.is_witness)
+    {
+        return invalid(format!(
+            "node {node} cannot lead group {group}; choose a member that is not a witness"
+        ));
+    }
+    plan.preferred_leader = node;
+    Ok(())
+}
+
 /// Rebuilds a group that has lost its majority from the log of the survivor `seed`, which ends at
 /// `last`. The `others` are survivors too, and keep their directories. See
 /// `MapChange::RecoverGroup`.

@@ -17,7 +17,7 @@
 //! | `Impaired` | its executor cannot run commands | a less impaired voter | `takeover` |
 //! | `TooManyForwarders` | it cannot remember another follower process | the successor | `forwarding` |
 //! | `BetterLinks` | another node is clearly nearer to a majority | that node | `preference` |
-//! | `Preferred` | the cluster map prefers another node | that node | `preference` |
+//! | `Preferred` | the program or the planner prefers another node | that node | `preference` |
 //!
 //! *The successor* is the most up-to-date voter. One that keeps failing, has poor links or has a
 //! slow disk is passed over if another one keeps up. Only the first two rules interrupt a transfer

@@ -22,6 +22,9 @@ impl Subject for Groups {
         match *words {
             ["settle"] => self.settle(),
             ["heal"] => self.apart.clear(),
+            ["prefer-none"] => {
+                self.change(&MapChange::SetPreferredLeader { group: GROUP, node: None });
+            }
             ["drop-messages"] => self.queue.clear(),
             ["write", id, key] => assert!(self.write(names.get(id), key.as_bytes())),
             ["fail-to-write", id] => assert!(!self.write(names.get(id), b"forked")),
@@ -92,8 +95,8 @@ fn act(groups: &mut Groups, verb: &str, id: u64) {
         "remove" => groups.remove(id),
         "transfer-to" => groups.transfer(id),
         "prefer" => {
-            let node = NodeId(id);
-            groups.change(&MapChange::PreferLeader { group: GROUP, node, instead_of: None });
+            let node = Some(NodeId(id));
+            groups.change(&MapChange::SetPreferredLeader { group: GROUP, node });
         }
         _ => panic!("unknown command"),
     }
