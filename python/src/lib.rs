@@ -509,6 +509,10 @@ impl Store {
         self.waiting.run(py, move || group.set_preferred_leader(id))
     }
 
+    fn snapshot_failure(&self, py: Python<'_>) -> Result<Option<String>> {
+        run(py, || Ok(self.group()?.status()?.snapshot_failure))
+    }
+
     fn remove_node(&self, py: Python<'_>, id: u64) -> Result<()> {
         let group = self.group()?;
         self.waiting.run(py, move || group.remove_node(id))

@@ -512,6 +512,10 @@ class Db(Keyspace):
         """
         self._source.set_preferred_leader(id)
 
+    def snapshot_failure(self) -> str | None:
+        """Returns why this node cannot copy the leader's data and what to do, if that is so. It keeps trying."""
+        return self._source.snapshot_failure()
+
     def remove_node(self, id: int) -> None:
         self._source.remove_node(id)
 

@@ -333,6 +333,7 @@ for number in itertools.count():
         nodes[1][b"before"] = b""
         while (leader := nodes[1].leader()) is None:
             pass
+        self.assertIsNone(nodes[1].snapshot_failure())
         self.assertRaises(ValueError, nodes[1].set_preferred_leader, 9)
         for preferred in (leader, None):
             nodes[1].set_preferred_leader(preferred)

@@ -441,6 +441,7 @@ const CANARIES: &[(&str, u64, Checker)] = &[
     ("raft/full-followers-ignored", 1, full_followers),
     ("raft/full-follower-takes-all", 1, full_disks::outrun_the_report_of_a_follower),
     ("raft/writers-outrun-snapshot", 1, common::transfers::outrun_a_transfer),
+    ("raft/failed-snapshot-retried-at-once", 1, common::transfers::fail_to_stage_snapshots),
     ("group/slow-voters-ignored", 1, |_| common::throttling::follow_a_slow_voter()),
     ("group/limping-voter-sets-pace", 1, |_| common::throttling::outrun_a_limping_voter()),
     ("raft/limping-peer-holds-writers", 1, common::transfers::outrun_a_limping_peer),

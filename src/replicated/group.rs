@@ -43,6 +43,9 @@ pub struct Status {
     pub applied: Position,
     /// Whether this node is copying a snapshot, because no log has the commits that it lacks.
     pub is_receiving_snapshot: bool,
+    /// Why this node cannot install such a snapshot, and what to do. It keeps trying, with pauses
+    /// of up to 1,024 election timeouts, and this is `None` again once it has succeeded.
+    pub snapshot_failure: Option<String>,
     /// On the leader, each other member and the bytes of log that it lacks.
     pub lag_bytes: Vec<(u64, u64)>,
     /// The active [cluster version](Group::raise_cluster_version), unless this node is fenced.
@@ -106,6 +109,10 @@ impl Group {
         let peers = raft.peers.iter();
         let impaired = self.replica()?.handler().health.impaired(host.id());
         let wrong_clocks = host.group().wrong_clocks().into_iter();
+        let no_room = raft.lacks_room.then(|| {
+            "the leader's snapshot or an ingestion does not fit on this node's disk; free space"
+                .into()
+        });
         Ok(Status {
             id: host.group().id().0,
             node: host.node().id().0,
@@ -117,6 +124,7 @@ impl Group {
             addresses,
             applied: Position(status.applied.0),
             is_receiving_snapshot: raft.receiving.is_some(),
+            snapshot_failure: raft.snapshot_failure.clone().or(no_room),
             lag_bytes: peers.map(|peer| (NodeId::hosting(peer.id).0, peer.lag_bytes)).collect(),
             cluster_version: map.map(|map| map.formats.active.0),
             failure: host.failure().map(|error| error.to_string()),

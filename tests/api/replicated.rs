@@ -323,10 +323,18 @@ fn a_node_that_needs_a_snapshot_converges_while_writes_continue() {
         (is_trimmed(&first) && is_trimmed(&second)).then_some(())
     });
 
+    // At first, a dangling link keeps the node from creating its directory for snapshots.
+    let staging = cluster.dir(3).join("groups/1/state.incoming");
+    std::os::unix::fs::symlink("missing", &staging).unwrap();
     let third = open(3);
+    let failure = || third.group().unwrap().status().unwrap().snapshot_failure;
+    let reason = wait_for(failure);
+    assert!(reason.contains("state.incoming") && reason.contains("check this node"), "{reason}");
+
+    std::fs::remove_file(staging).unwrap();
     wait_for(|| {
         write();
-        (third.position() > missed).then_some(())
+        (third.position() > missed && failure().is_none()).then_some(())
     });
 
     for db in [&first, &second, &third] {

@@ -95,6 +95,7 @@ impl Watcher {
             Event::QuorumLost { .. } | Event::PortUnreachable { .. } => self.hold_quorum,
             Event::ReplicaLagging { .. }
             | Event::ReplicaCaughtUp { .. }
+            | Event::SnapshotFailing { .. }
             | Event::CopiesMissing { .. }
             | Event::ZoneRequired { .. }
             | Event::ZoneNoLongerRequired { .. }
@@ -294,7 +295,7 @@ mod tests {
     #[test]
     fn each_lasting_problem_of_a_node_begins_and_ends_once() {
         type Fault = fn(&mut NodeReport, &mut Member);
-        let faults: [(Fault, _); 14] = [
+        let faults: [(Fault, _); 15] = [
             (
                 |own, _| own.limits.push(Limit::own("clients", 8, 10)),
                 "limit-near limit-no-longer-near",
@@ -326,6 +327,10 @@ mod tests {
             (
                 |own, _| own.replicas[0].corruption = Some("x".into()),
                 "corruption-found corruption-repaired",
+            ),
+            (
+                |own, _| own.replicas[0].snapshot_failure = Some("x".into()),
+                "snapshot-failing snapshot-no-longer-failing",
             ),
             (|own, _| own.replicas[0].repairs = 1, "corruption-found corruption-repaired"),
             (

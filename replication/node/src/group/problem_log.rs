@@ -7,7 +7,7 @@ use strandline_replication::{Participation, Status};
 pub(super) struct ProblemLog {
     logged_corruption: bool,
     logged_no_room: bool,
-    logged_unusable: bool,
+    logged_snapshot_failure: Option<String>,
     logged_fence: bool,
 }
 
@@ -37,17 +37,16 @@ impl ProblemLog {
         }
         self.logged_no_room = status.lacks_room;
 
-        if let Some(reason) = &status.unusable_snapshot
-            && !self.logged_unusable
+        // Each attempt has its own description, and the pauses between attempts grow.
+        if let Some(reason) = &status.snapshot_failure
+            && self.logged_snapshot_failure.as_ref() != Some(reason)
         {
             tracing::error!(
                 reason,
-                "the leader's snapshot cannot be installed and will be requested again; if its \
-                 format is newer or it needs zstd, give this node the leader's build; if it is \
-                 corrupt, check both nodes' disks"
+                "the leader's snapshot cannot be installed, and will be requested again"
             );
         }
-        self.logged_unusable = status.unusable_snapshot.is_some();
+        self.logged_snapshot_failure.clone_from(&status.snapshot_failure);
 
         let is_fenced = status.participation == Participation::Fenced;
         if is_fenced && !self.logged_fence {

@@ -79,9 +79,10 @@ pub struct Status {
     pub lacks_room: bool,
     /// Whether this leader refuses to add data because too many followers have a full disk.
     pub is_quorum_full: bool,
-    /// Why the last snapshot could not be installed, unless the replica has applied entries since.
-    /// The snapshot may be corrupt, unreadable, or in a newer format. The transfer is retried.
-    pub unusable_snapshot: Option<String>,
+    /// Why the last snapshot could not be installed and what to do, unless the replica has applied
+    /// entries since. The transfer is retried after a pause that doubles, up to 1,024 election
+    /// timeouts. A lack of space is reported by `lacks_room` instead.
+    pub snapshot_failure: Option<String>,
 }
 
 impl Status {

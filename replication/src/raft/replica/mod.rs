@@ -538,7 +538,7 @@ impl RaftReplica {
             receiving: self.receiver.progress(),
             lacks_room: self.receiver.lacks_room() || self.engine().is_ingestion_postponed(),
             is_quorum_full: self.is_quorum_full(),
-            unusable_snapshot: self.receiver.unusable(apply_tracker.applied()),
+            snapshot_failure: self.receiver.failure(),
             membership: membership.clone(),
         }
     }
@@ -1029,7 +1029,8 @@ impl RaftReplica {
                 sender.receive_fetch(core, from, id, ChunkRequest { file, offset, len }, output);
             }
             SnapshotBody::Done { id, installed } => {
-                // A snapshot that the peer could not use may be corrupt at its source.
+                // A snapshot that the peer has fetched and could not use may be corrupt at its
+                // source.
                 if sender.finish(core, from, id, installed) && !installed {
                     self.state_repair.scrub_urgently();
                 }

@@ -12,9 +12,9 @@
 //! Each use of the files is an exclusive disk task, which borrows the transfer and returns it in a
 //! `Done`. The replica only keeps time meanwhile, so nothing else can ask for the transfer.
 //!
-//! An intact snapshot can be unreadable for this build, because it has a newer format or needs
-//! zstd. The sender's next snapshots will have the same problem, so its offers are declined for 1,
-//! 2, 4 and up to 1,024 election timeouts.
+//! A snapshot that cannot be staged or verified is discarded. `failures` reports the cause, and
+//! delays the next attempt. An error of the installation itself stops the replica, unless the disk
+//! was full, because the manifest may then name either state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -26,6 +26,7 @@ use strandline_disk::Disk;
 use strandline_engine::{CheckpointInstall, Engine, Error as EngineError, Index, InstallProgress};
 
 use super::CHUNK_LEN_MAX;
+use super::failures::{Cause, Failures};
 use super::staging::{self, Staging, Wrote};
 use crate::disk_task::Pending;
 use crate::raft::applied_state::machine::SnapshotMeta;
@@ -44,8 +45,6 @@ const WINDOW: usize = 16;
 const BACKOFF_MAX: u32 = 8;
 /// A transfer is abandoned after this many election timeouts without a chunk.
 const STALL_TIMEOUTS: u64 = 20;
-/// The most election timeouts for which the offers of an incompatible sender are declined.
-const DECLINE_TIMEOUTS_MAX: u64 = 1024;
 
 /// The first value of `Receiver::leftovers_until`. The next tick lowers it to the end of the log.
 const LOG_END_UNKNOWN: u64 = u64::MAX;
@@ -69,18 +68,7 @@ pub(crate) struct Receiver {
     /// The offered tables that this process has already verified.
     verified: BTreeSet<String>,
     lacks_room: bool,
-    /// Why the last snapshot could not be used, and the applied index at that time.
-    unusable: Option<(String, Index)>,
-    incompatible: Option<IncompatibleSender>,
-}
-
-/// A replica whose last snapshot this build cannot read.
-struct IncompatibleSender {
-    id: ReplicaId,
-    /// The election timeouts for which its offers are declined, and the ticks that are left of
-    /// them.
-    timeouts: u64,
-    ticks_left: u64,
+    failures: Failures,
 }
 
 /// The transfer in progress.
@@ -111,8 +99,9 @@ struct Incoming {
 
 /// The result of an exclusive task.
 enum Done {
-    /// The staging directory is ready, or `None` if the disk has no room for the snapshot.
-    Started(Result<Option<Incoming>>),
+    /// The staging directory is ready for the offer with this sender and id, or `None` if the disk
+    /// has no room for the snapshot.
+    Started((ReplicaId, u64), Result<Option<Incoming>>),
     /// Chunks were written. It is `false` if a file has failed its checksum too often.
     Wrote(Incoming, Result<bool>),
     /// The names of the files are durable, and the manifest has been read.
@@ -322,8 +311,7 @@ impl Receiver {
             leftovers_until: Some(LOG_END_UNKNOWN),
             verified: BTreeSet::new(),
             lacks_room: false,
-            unusable: None,
-            incompatible: None,
+            failures: Failures::default(),
         }
     }
 
@@ -347,12 +335,9 @@ impl Receiver {
         self.lacks_room
     }
 
-    /// Why the last snapshot could not be used, unless the replica has made progress since.
-    pub(crate) fn unusable(&self, applied: Index) -> Option<String> {
-        self.unusable
-            .as_ref()
-            .filter(|(_, then)| *then == applied)
-            .map(|(reason, _)| reason.clone())
+    /// Why the last snapshot could not be installed, unless the replica has made progress since.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.failures.description()
     }
 
     pub(crate) fn progress(&self) -> Option<Transfer> {
@@ -391,11 +376,7 @@ impl Receiver {
             return Ok(());
         }
 
-        if self
-            .incompatible
-            .as_ref()
-            .is_some_and(|sender| sender.id == from && sender.ticks_left > 0)
-        {
+        if self.failures.declines(from) {
             // Without an answer, the leader would keep its log and slow its writers for the
             // transfer.
             core.send(from, SnapshotBody::Done { id, installed: false }, output);
@@ -431,7 +412,7 @@ impl Receiver {
             let staging = Staging::begin(disk, &dir, files, &db.files())?;
             Ok(Some(Incoming::new(from, id, index, staging)))
         };
-        self.task = Some(core.tasks.run_exclusive(move || Done::Started(start())));
+        self.task = Some(core.tasks.run_exclusive(move || Done::Started((from, id), start())));
     }
 
     /// Lends the transfer to an exclusive task.
@@ -483,9 +464,16 @@ impl Receiver {
 
         let Some(done) = Pending::take_from(&mut self.task) else { return Ok(None) };
         self.lent_progress = None;
-        let result = match done {
+        let offer = match &done {
+            Done::Installed(_) => None,
+            Done::Started(offer, _) => Some(*offer),
+            Done::Wrote(one, _) | Done::Sealed(one, _) | Done::Verified(one, ..) => {
+                Some((one.from, one.id))
+            }
+        };
+        let staged = match done {
             Done::Installed(arrival) => return Ok(Some(self.finish_install(core, arrival?))),
-            Done::Started(started) => {
+            Done::Started(_, started) => {
                 started.map(|incoming| self.finish_start(core, incoming, output))
             }
             Done::Wrote(incoming, written) => {
@@ -494,7 +482,8 @@ impl Receiver {
                     if is_usable {
                         self.proceed(core, output);
                     } else {
-                        self.reject(core, &"a file does not match its offered checksum", output);
+                        let reason = "a file does not match its offered checksum";
+                        self.reject(core, Cause::Content, &reason, output);
                     }
                 })
             }
@@ -502,23 +491,28 @@ impl Receiver {
                 self.current = Some(incoming);
                 sealed.map(|read| {
                     if let Err(error) = read {
-                        self.back_off_if_incompatible(core, &error);
-                        self.reject(core, &error, output);
+                        self.reject(core, Cause::of(&error), &error, output);
                     }
                 })
             }
             Done::Verified(incoming, names, verified) => {
                 self.current = Some(incoming);
                 self.verified = names;
-                verified.and_then(|verified| self.finish_verifying(core, verified, output))
+                match verified {
+                    Ok(found) => return self.finish_verifying(core, found, output).map(|()| None),
+                    Err(error) => Err(error),
+                }
             }
         };
 
-        // A full disk ends the transfer but not the replica. The leader repeats its offer, and the
-        // transfer resumes from the staged files if the rest fits by then.
-        match result {
-            Err(error) if error.is_full() => self.wait_for_room(core),
-            result => result?,
+        match staged.err().zip(offer) {
+            None => {}
+            // A full disk ends the transfer but not the replica. The leader repeats its offer, and
+            // the transfer resumes from the staged files if the rest fits by then.
+            Some((error, _)) if error.is_full() => self.wait_for_room(core),
+            // The error has touched only the staged files. If the disk fails to remove them too,
+            // that stops the replica.
+            Some((error, offer)) => self.reject_offer(core, offer, Cause::Disk, &error, output),
         }
         Ok(None)
     }
@@ -555,9 +549,7 @@ impl Receiver {
 
     /// Retries a request, verifies a table or uses a verified snapshot.
     pub(crate) fn tick(&mut self, core: &mut Core, output: &mut Output) -> Result<()> {
-        if let Some(sender) = &mut self.incompatible {
-            sender.ticks_left = sender.ticks_left.saturating_sub(1);
-        }
+        self.failures.tick(core);
         self.remove_leftovers(core);
         let Some(incoming) = &mut self.current else { return Ok(()) };
         incoming.idle_ticks += 1;
@@ -577,6 +569,7 @@ impl Receiver {
             // This replica has paused its own requests, so the wait must not count as a stall.
             incoming.idle_ticks = 0;
         } else if incoming.idle_ticks > core.election_timeouts(STALL_TIMEOUTS) {
+            self.failures.note(core, incoming.from, Cause::Stall, &"the transfer has stalled");
             self.abandon(core);
         } else {
             incoming.retry(core, output);
@@ -604,17 +597,16 @@ impl Receiver {
             Verified::All => match SnapshotMeta::decode(install.index(), install.machine_state()) {
                 Ok(meta) if meta.index >= incoming.index => {
                     incoming.meta = Some(meta);
-                    self.unusable = None;
-                    self.incompatible = None;
+                    self.failures = Failures::default();
                     self.use_snapshot(core)?;
                 }
-                Ok(_) => self.reject(core, &"the snapshot is older than its offer", output),
-                Err(error) => self.reject(core, &error, output),
+                Ok(_) => {
+                    let reason = "the snapshot is older than its offer";
+                    self.reject(core, Cause::Content, &reason, output);
+                }
+                Err(error) => self.reject(core, Cause::Content, &error, output),
             },
-            Verified::Unusable(error) => {
-                self.back_off_if_incompatible(core, &error);
-                self.reject(core, &error, output);
-            }
+            Verified::Unusable(error) => self.reject(core, Cause::of(&error), &error, output),
         }
         Ok(())
     }
@@ -729,31 +721,21 @@ impl Receiver {
         core.send(installed.from, SnapshotBody::Done { id: installed.id, installed: true }, output);
     }
 
-    /// Declines the next offers of the current sender if `error` says that only another build could
-    /// read its snapshot.
-    fn back_off_if_incompatible(&mut self, core: &Core, error: &EngineError) {
-        let is_incompatible = matches!(
-            error,
-            EngineError::NeedsZstd { .. }
-                | EngineError::Wal(strandline_wal::Error::FormatVersion { .. })
-        );
-        let Some(id) = self.sender() else { return };
-        if !is_incompatible {
-            return;
-        }
-
-        let timeouts = match &self.incompatible {
-            Some(sender) if sender.id == id => DECLINE_TIMEOUTS_MAX.min(2 * sender.timeouts),
-            _ => 1,
-        };
-        let ticks_left = timeouts * u64::from(core.options.election_ticks);
-        self.incompatible = Some(IncompatibleSender { id, timeouts, ticks_left });
+    /// Discards the current snapshot, which cannot be used, and notifies its sender.
+    fn reject(&mut self, core: &Core, cause: Cause, error: &dyn Display, output: &mut Output) {
+        let Some(&Incoming { from, id, .. }) = self.current.as_ref() else { return };
+        self.reject_offer(core, (from, id), cause, error, output);
     }
 
-    /// Discards a snapshot that is corrupt or has a newer format, and notifies its sender.
-    fn reject(&mut self, core: &Core, reason: &dyn Display, output: &mut Output) {
-        let Some(&Incoming { from, id, .. }) = self.current.as_ref() else { return };
-        self.unusable = Some((reason.to_string(), core.apply_tracker.applied()));
+    fn reject_offer(
+        &mut self,
+        core: &Core,
+        (from, id): (ReplicaId, u64),
+        cause: Cause,
+        error: &dyn Display,
+        output: &mut Output,
+    ) {
+        self.failures.note(core, from, cause, error);
         self.clear(core);
         core.send(from, SnapshotBody::Done { id, installed: false }, output);
     }

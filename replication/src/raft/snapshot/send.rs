@@ -395,7 +395,8 @@ impl Sender {
         self.read_chunks(core);
     }
 
-    /// Ends a transfer and reports the result to Raft. Returns `false` if `id` is not current.
+    /// Ends a transfer and reports the result to Raft. Returns whether the peer has been sent any
+    /// of its data, which is not so if it has declined the offer or `id` is not current.
     pub(crate) fn finish(
         &mut self,
         core: &mut Core,
@@ -406,6 +407,7 @@ impl Sender {
         let Some(transfer) = self.transfers.get(&peer).filter(|transfer| transfer.id == id) else {
             return false;
         };
+        let has_sent = transfer.sent > 0;
         if let Some(pin) = transfer.pin(peer)
             && installed
         {
@@ -415,7 +417,7 @@ impl Sender {
         self.corrupt.remove(&peer);
         self.transfers.remove(&peer);
         core.consensus.report_snapshot(peer, installed);
-        true
+        has_sent
     }
 
     /// Refills the send budget, repeats offers and abandons stalled transfers.

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 
-use strandline_disk::simulated::Random;
+use strandline_disk::simulated::{Fault, FileReport, Random};
 use strandline_replication::{Body, Event, Options, SnapshotBody};
 
 use super::Cluster;
@@ -60,6 +60,40 @@ pub fn leave_behind(cluster: &mut Cluster, leader: u64, away: u64) {
         }
     }
     panic!("the log is not trimmed: {:?}", cluster.status(leader));
+}
+
+/// For a while, a follower cannot sync the files that it receives. The rest of its disk works.
+pub fn fail_to_stage_snapshots(seed: u64) {
+    let mut cluster = cluster_with(seed, |_| {});
+    let (leader, away) = left_behind(&mut cluster);
+    cluster.disk(away).watch_syncs(|disk, caller| {
+        let is_staged = |file: &FileReport| file.path.extension() == Some("part".as_ref());
+        if caller.is_some_and(|caller| caller.file().ends_with("staging.rs"))
+            && disk
+                .files()
+                .iter()
+                .any(|file| is_staged(file) && disk.visible_content(&file.path).is_some())
+        {
+            disk.fail_at(disk.operations() + 1, Fault::Eio);
+        }
+    });
+
+    // The pauses between the attempts are 10, 20, 40, 80, 160 and 320 ticks.
+    cluster.rounds(400);
+    let attempts = cluster.disk(away).counters().faults;
+    assert!((4..=6).contains(&attempts), "{attempts} attempts");
+    let reason = cluster.status(away).snapshot_failure.unwrap();
+    assert!(reason.starts_with(&format!("attempt {attempts} failed")), "{reason}");
+    assert!(reason.contains("state.incoming") && reason.contains("this node's disk"), "{reason}");
+
+    // An offer that was declined says nothing about the leader's files, so it does not scrub them.
+    let passes = cluster.replica(leader).engine().scrub_passes();
+    cluster.rounds(100);
+    assert_eq!(cluster.replica(leader).engine().scrub_passes(), passes);
+
+    cluster.disk(away).watch_syncs(|_, _| {});
+    cluster.converge();
+    assert_eq!(cluster.status(away).snapshot_failure, None);
 }
 
 /// Runs a round in which `look` can inspect or hold back messages before each delivery.

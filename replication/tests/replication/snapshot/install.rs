@@ -178,13 +178,31 @@ fn a_snapshot_in_a_newer_format_is_reported_as_unusable() {
         }
         cluster.exchange();
     }
-    let reason = cluster.status(away).unusable_snapshot.unwrap();
+    let reason = cluster.status(away).snapshot_failure.unwrap();
     assert!(reason.contains("version 9"), "{reason}");
     // The pauses between the attempts are 10, 20, 40, 80, 160 and 320 ticks.
     assert!((2..=6).contains(&fetched.len()), "{} snapshots were fetched", fetched.len());
 
     cluster.converge();
-    assert_eq!(cluster.status(away).unusable_snapshot, None);
+    assert_eq!(cluster.status(away).snapshot_failure, None);
+}
+
+#[test]
+fn a_replica_whose_snapshots_keep_failing_reports_it_backs_off_and_recovers() {
+    common::transfers::fail_to_stage_snapshots(1);
+}
+
+#[test]
+fn a_transfer_that_stalls_again_and_again_is_reported() {
+    let (mut cluster, _, away) = left_behind(1, 5);
+    cluster.drops = |body| matches!(body, Body::Snapshot(SnapshotBody::Chunk { .. }));
+    cluster.until("it is reported", |cluster| cluster.status(away).snapshot_failure.is_some());
+    let reason = cluster.status(away).snapshot_failure.unwrap();
+    assert!(reason.starts_with("attempt 2 failed: the transfer has stalled"), "{reason}");
+
+    cluster.drops = |_| false;
+    cluster.converge();
+    assert_eq!(cluster.status(away).snapshot_failure, None);
 }
 
 /// Rewrites the version in a manifest, which is file 0 of a snapshot. The manifest's header ends in

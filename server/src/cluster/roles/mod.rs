@@ -337,7 +337,7 @@ fn group_info(feature: &Replicaof, audience: Audience<'_>, out: &mut String) -> 
             out,
         )?;
         write!(out, "master_sync_lacks_room:{}\r\n", u8::from(status.lacks_room))?;
-        let is_unusable = status.unusable_snapshot.is_some();
+        let is_unusable = status.snapshot_failure.is_some();
         write!(out, "master_sync_unusable:{}\r\n", u8::from(is_unusable))?;
         replicaof::write_replica_fields(applied, out)?;
     }

@@ -37,6 +37,10 @@ pub enum Event {
     ReplicaLagging { group: u64, node: u64, lag_bytes: u64 },
     /// A replica no longer lags.
     ReplicaCaughtUp { group: u64, node: u64 },
+    /// A replica cannot install the snapshot that it needs, and keeps trying.
+    SnapshotFailing { group: u64, node: u64, reason: String },
+    /// That is no longer so.
+    SnapshotNoLongerFailing { group: u64, node: u64 },
     /// A group has fewer replicas than it should, although the cluster has enough nodes.
     CopiesMissing { group: u64, copies: usize, wanted: usize },
     /// It has all its replicas again.
@@ -213,6 +217,7 @@ impl Event {
             Event::NodeDown { .. }
             | Event::ReplicaDown { .. }
             | Event::ReplicaLagging { .. }
+            | Event::SnapshotFailing { .. }
             | Event::CopiesMissing { .. }
             | Event::ZoneRequired { .. }
             | Event::BacklogStalled { .. }
@@ -295,6 +300,9 @@ impl Event {
             StorageFailed { group, node, .. } | StorageRecovered { group, node } => {
                 format!("storage/group-{group}/node-{node}")
             }
+            SnapshotFailing { group, node, .. } | SnapshotNoLongerFailing { group, node } => {
+                format!("snapshot/group-{group}/node-{node}")
+            }
             ExecutorStalled { group, node } | ExecutorResumed { group, node } => {
                 format!("executor/group-{group}/node-{node}")
             }
@@ -348,6 +356,7 @@ impl Event {
             SpreadStalled { group, .. } => SpreadResumed { group },
             DiskFull { node } => DiskSpaceAvailable { node },
             StorageFailed { group, node, .. } => StorageRecovered { group, node },
+            SnapshotFailing { group, node, .. } => SnapshotNoLongerFailing { group, node },
             ExecutorStalled { group, node } => ExecutorResumed { group, node },
             CorruptionFound { group, node, .. } => CorruptionRepaired { group, node },
             CertificateExpiring { node, path, position, .. } => {
@@ -419,6 +428,10 @@ impl Event {
                  because it may not open again."
             }
             Event::StorageFailed { .. } => "Check the node's log and disk, then restart it.",
+            Event::SnapshotFailing { .. } => {
+                "Remove the cause on that node. It tries again by itself, or at once if you \
+                 restart it."
+            }
             Event::ExecutorStalled { .. } => {
                 "Send `SCRIPT KILL` to that node. If that fails, check its disk and restart it."
             }
@@ -501,6 +514,12 @@ impl fmt::Display for Event {
             }
             ReplicaCaughtUp { group, node } => {
                 write!(out, "node {node} no longer lags in group {group}")
+            }
+            SnapshotFailing { group, node, reason } => {
+                write!(out, "node {node} cannot install a snapshot of group {group}: {reason}")
+            }
+            SnapshotNoLongerFailing { group, node } => {
+                write!(out, "node {node} no longer fails to install a snapshot of group {group}")
             }
             CopiesMissing { group, copies, wanted } => {
                 write!(out, "group {group} has only {copies} of its {wanted} copies")

@@ -223,6 +223,9 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
         events
             .extend(replica.is_executor_stalled.then_some(Event::ExecutorStalled { group, node }));
         events.extend(corruption.map(|reason| Event::CorruptionFound { group, node, reason }));
+        if let Some(reason) = replica.snapshot_failure.clone() {
+            events.push(Event::SnapshotFailing { group, node, reason });
+        }
     }
 
     for Backlog { group, name, .. } in report.backlogs.iter().filter(|one| one.is_stalled) {

@@ -170,6 +170,9 @@ pub struct ReplicaReport {
     pub is_executor_stalled: bool,
     /// The error that has stopped the replica.
     pub failure: Option<String>,
+    /// Why it could not install its leader's snapshot, until it has caught up.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_failure: Option<String>,
     /// The corruption that has not been repaired yet.
     pub corruption: Option<String>,
     /// The number of repairs since the replica was opened.
@@ -397,6 +400,7 @@ impl ReplicaReport {
         self.committed = status.committed.0;
         self.min_match_index = status.min_match_index.0;
         self.is_catching_up = status.receiving.is_some();
+        self.snapshot_failure.clone_from(&status.snapshot_failure);
         self.is_changing_members = status.is_changing;
         self.voters = status.membership.voters().iter().map(|id| id.0).collect();
         self.is_recovering_tail = status.recovery_status == RecoveryStatus::RecoveringTail;
