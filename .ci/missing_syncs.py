@@ -14,7 +14,7 @@ import sys
 import tomllib
 
 LIST = pathlib.Path('.ci/unnoticed-syncs.toml')
-FOLDERS = ['cli', 'disk', 'engine', 'replication', 'server', 'src', 'wal']
+FOLDERS = ['admin', 'cli', 'disk', 'engine', 'replication', 'server', 'src', 'wal']
 # Tests, and the two disks that carry out a sync.
 IGNORED = re.compile(r'/(\w*tests|testing|fuzzing|models|examples)(/|\.rs)|^disk/src/(real|simulated)/')
 TESTS = re.compile(r'^#\[cfg\(test\)\]\n(?:pub\S* )?mod \w+ \{.*?^\}', re.M | re.S)

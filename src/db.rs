@@ -484,7 +484,7 @@ impl Db {
     /// - An older copy of a local store's files has the same timeline, because nothing in those
     ///   files shows that they were copied. Use a checkpoint or a backup instead.
     /// - Do not rely on a new timeline after corruption has cost a local store its last commits.
-    ///   `strandline repair` or `Statistics::has_suspect_tail` reports that loss.
+    ///   `store-admin repair` or `Statistics::has_suspect_tail` reports that loss.
     pub fn timeline(&self) -> Result<u64> {
         let engine = self.store().current()?;
         #[cfg(feature = "replicated")]

@@ -118,6 +118,8 @@ pub use leadership::{Leadership, LeadershipFeed};
 #[cfg(feature = "typed")]
 pub use machine::{Machine, MachineHandle};
 pub use options::Options;
+#[doc(hidden)]
+pub use read_only::copy_on_write;
 pub use statistics::Statistics;
 #[doc(hidden)]
 pub use store::journal::{backups as journal_backups, discard as discard_journal};

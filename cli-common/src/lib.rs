@@ -1,7 +1,7 @@
 //! The shared parts of Strandline's commands: errors and exit codes, output, signals and reports.
 //!
-//! It depends on the embedded library but not on the server, so that the benchmark and the crash
-//! fuzzer build quickly and without a C compiler.
+//! It depends on the embedded library but not on the server, so that the benchmark, the crash
+//! fuzzer and `store-admin` build quickly and without a C compiler.
 
 pub mod error;
 mod exit_codes;
@@ -14,6 +14,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use strandline_disk::{STORE_ADMIN, admin_program};
 use tempfile::TempDir;
 
 use error::{Error, Result};
@@ -78,6 +79,17 @@ pub fn quoted(path: &Path) -> String {
     shlex::try_quote(&text).unwrap_or_default().into_owned()
 }
 
+/// Returns the command with which the user of this program can verify the store in `dir`. Without
+/// the server, that user has a clone of the repository, and need not have installed anything.
+pub fn verify_command(dir: &Path, may_be_replicated: bool) -> String {
+    let dir = quoted(dir);
+    let features = if may_be_replicated { " --features replicated" } else { "" };
+    match admin_program() {
+        STORE_ADMIN => format!("cargo run --release -p {STORE_ADMIN}{features} -- verify {dir}"),
+        program => format!("{program} verify {dir}"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -87,6 +99,12 @@ mod tests {
     fn a_file_system_without_a_size_is_not_taken_for_full() {
         require_free_space(Path::new("/proc"), 1).unwrap();
         require_free_space(&std::env::temp_dir(), u64::MAX).unwrap_err();
+    }
+
+    #[test]
+    fn a_tool_without_the_server_suggests_store_admin() {
+        let command = "cargo run --release -p store-admin --features replicated -- verify 'a b'";
+        assert_eq!(verify_command(Path::new("a b"), true), command);
     }
 
     #[test]

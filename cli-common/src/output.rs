@@ -1,6 +1,6 @@
 //! Writes the results of subcommands to standard output.
 //!
-//! A closed pipe is not an error: `strandline inspect wal FILE | head -1` exits with its normal
+//! A closed pipe is not an error: `store-admin inspect wal FILE | head -1` exits with its normal
 //! code. `println!` would panic there, so clippy forbids it in the commands. Any other write
 //! error, such as a full disk, ends the process with a failure, so that truncated output is not
 //! mistaken for a complete result.

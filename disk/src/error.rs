@@ -2,16 +2,38 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::OnceLock;
 
 use rustix::io::Errno;
 
 /// The result of an operation on a log or a disk.
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// The remedy for data that is corrupt or unreadable.
-const REPAIR_ADVICE: &str = "make a copy of the directory, then run `strandline repair` on it \
-                             to see what can be repaired and what would be lost (for an embedded \
-                             store, see docs/library/operating.md)";
+/// The program with which a user of the library checks and repairs a store.
+pub const STORE_ADMIN: &str = "store-admin";
+
+static ADMIN_PROGRAM: OnceLock<&str> = OnceLock::new();
+
+/// Makes all advice name `program` instead of [`STORE_ADMIN`]. A program that has the same
+/// subcommands calls this once, at its start, because its user may have no other.
+pub fn set_admin_program(program: &'static str) {
+    ADMIN_PROGRAM.get_or_init(|| program);
+}
+
+/// Returns the program whose subcommands `verify` and `repair` the user of this process can run.
+pub fn admin_program() -> &'static str {
+    ADMIN_PROGRAM.get().unwrap_or(&STORE_ADMIN)
+}
+
+/// Returns the remedy for data that is corrupt or unreadable.
+fn repair_advice() -> String {
+    let program = admin_program();
+    let guide = if program == STORE_ADMIN { " (see docs/library/operating.md)" } else { "" };
+    format!(
+        "make a copy of the directory, then run `{program} repair` on it to see what can be \
+         repaired and what would be lost{guide}"
+    )
+}
 
 /// An error of a log or a disk. [`Error::duplicate`] takes the place of `Clone`.
 #[derive(Debug, thiserror::Error)]
@@ -35,8 +57,9 @@ pub enum Error {
     },
     /// Data that was durable no longer matches what was written.
     #[error(
-        "{} is corrupt at offset {offset}: expected {expected}, found {found}; {REPAIR_ADVICE}",
-        path.display()
+        "{} is corrupt at offset {offset}: expected {expected}, found {found}; {}",
+        path.display(),
+        repair_advice()
     )]
     Corruption {
         /// The corrupt file.
@@ -270,7 +293,7 @@ impl Error {
 
     fn io_advice(&self) -> String {
         if self.is_unreadable() {
-            format!("; the data there cannot be read, so {REPAIR_ADVICE}")
+            format!("; the data there cannot be read, so {}", repair_advice())
         } else if self.is_out_of_descriptors() {
             "; raise the limit on open files (`ulimit -n`, or `LimitNOFILE=` of a systemd service)"
                 .into()

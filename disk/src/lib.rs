@@ -62,6 +62,8 @@ mod buffer;
 pub mod canary;
 mod durable_writes;
 mod error;
+#[doc(hidden)]
+pub mod memory;
 mod parallel;
 mod platform;
 pub mod pool;
@@ -79,6 +81,8 @@ pub use budget::{IoBudget, Pacer};
 pub use buffer::Buffer;
 pub use durable_writes::{write_all, write_now};
 pub use error::{Error, Result};
+#[doc(hidden)]
+pub use error::{STORE_ADMIN, admin_program, set_admin_program};
 pub use parallel::parallel_map;
 pub use platform::is_portable;
 pub use read::{ReadRequest, read_together, twice};

@@ -34,7 +34,7 @@ class DiskFullError(Error):
 
 
 class CorruptionError(Error):
-    """A file is corrupt or unreadable."""
+    """A file is corrupt or unreadable. The program `store-admin` verifies and repairs a closed store."""
 
 
 class IncompatibleError(Error):

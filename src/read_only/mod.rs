@@ -35,6 +35,11 @@ use disk::CopyOnWrite;
 const ATTEMPTS_MAX: usize = 100;
 const REPEATS_MIN: usize = 4;
 
+/// Returns a disk that reads `real` and keeps all changes in memory. `verify` tries a start on it.
+pub fn copy_on_write(real: Arc<dyn Disk>) -> Arc<dyn Disk> {
+    Arc::new(CopyOnWrite::new(real, Descriptors::default()))
+}
+
 pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Store> {
     let path = &std::path::absolute(path).map_err(|error| io_error("open", path, 0, error))?;
 

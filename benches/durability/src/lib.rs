@@ -5,7 +5,7 @@
 //! nodes in separate processes. `recovery` measures how fast a store opens after a crash.
 //!
 //! Each run uses a new temporary directory under `--dir`. Compare only results from the same
-//! machine, directory and minute. `strandline doctor` shows what the disk can do.
+//! machine, directory and minute. `store-admin doctor` shows what the disk can do.
 
 #![deny(clippy::print_stdout)]
 

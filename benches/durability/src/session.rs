@@ -271,7 +271,8 @@ fn explain_inspection(dir: &Path) {
 
     print_error(format_args!("The files of this run were kept. To check and then remove them:"));
     for store in stores {
-        print_error(format_args!("  strandline verify {}", quoted(&store)));
+        let command = strandline_cli_common::verify_command(&store, cfg!(feature = "replicated"));
+        print_error(format_args!("  {command}"));
     }
     print_error(format_args!("  rm -r {}", quoted(dir)));
 }

@@ -102,13 +102,18 @@ impl Error {
 /// Converts the outcome of a subcommand into an exit code, printing an error to standard error.
 /// `Ok(true)` is a good result and `Ok(false)` a bad one.
 pub fn exit(subcommand: &str, outcome: Result<bool>) -> ExitCode {
+    exit_as("strandline", subcommand, outcome)
+}
+
+/// Like [`exit`], for a subcommand of `program`.
+pub fn exit_as(program: &str, subcommand: &str, outcome: Result<bool>) -> ExitCode {
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(EXIT_BAD),
         Err(error) => {
             for line in error.lines() {
                 let line = line.replace('\n', " ");
-                output::print_error(format_args!("strandline {subcommand}: {line}"));
+                output::print_error(format_args!("{program} {subcommand}: {line}"));
             }
             ExitCode::from(error.exit_code())
         }

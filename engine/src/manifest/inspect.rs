@@ -1,6 +1,6 @@
 //! Prints a manifest as text, including the readable parts of a corrupt one.
 //!
-//! `strandline inspect` shows this text. An invalid record is certainly corrupt if a later record
+//! `store-admin inspect` shows this text. An invalid record is certainly corrupt if a later record
 //! states that it was durable. Otherwise it may be a write that a crash has torn.
 
 use std::path::Path;

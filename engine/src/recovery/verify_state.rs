@@ -1,5 +1,5 @@
 //! Offline verification of a state directory, which holds a store's manifest, tables and value
-//! files. `strandline verify` calls it, and checks the WAL separately.
+//! files. `store-admin verify` calls it, and checks the WAL separately.
 //!
 //! Every table that the manifest names is read in full, bypassing the block cache. Nothing is
 //! changed, and all corruption is reported. Files that the manifest does not name are leftovers of

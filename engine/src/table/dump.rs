@@ -1,4 +1,4 @@
-//! Prints a table as annotated text, for `strandline inspect` and the golden files.
+//! Prints a table as annotated text, for `store-admin inspect` and the golden files.
 //!
 //! As much of a corrupt table as possible is shown. A corrupt block is reported and skipped. If the
 //! footer or the block index is lost, blocks are located by their checksums, up to the first

@@ -72,9 +72,13 @@ pub mod transport;
 
 pub use error::{Error, Result};
 pub use group::client::Proposed;
+#[doc(hidden)]
+pub use group::network::control::FENCED_FILE;
 pub use group::network::services::{REQUEST_LEN_MAX, RequestError, service};
 pub use group::{ClusterStatus, GroupHandle, GroupStatus, TICK};
 pub use joining::Joining;
+#[doc(hidden)]
+pub use node::with_placement;
 pub use node::{Groups, Hosted, Node, check_zone};
 pub use options::{GroupOptions, LocalData, NodeOptions};
 pub use strandline_engine::{

@@ -730,20 +730,14 @@ impl Node {
     /// Completes the options of a replica, whose id and members come from the cluster map.
     fn identify(&self, options: Options) -> Options {
         let nodes = &self.inner.nodes;
-        // An unusable directory may be replaced by an empty one only if another node has the data.
-        let has_other_copy = |map: Arc<ClusterMap>| {
-            let mut placements =
-                map.groups.get(&options.db.group).into_iter().flat_map(|plan| &plan.replicas);
-            placements.any(|placement| placement.node() != nodes.own && !placement.is_witness)
-        };
-        let is_needed_for_majority = |map: Arc<ClusterMap>| {
-            map.groups.get(&options.db.group).is_some_and(|plan| plan.replicas.len() <= 2)
-        };
-        let is_only_replica = |map: Arc<ClusterMap>| {
-            map.groups.get(&options.db.group).is_some_and(|plan| {
-                plan.leaving.is_empty()
-                    && plan.replicas.iter().all(|placement| placement.node() == nodes.own)
-            })
+        let options = match self.map() {
+            Some(map) => with_placement(options, &map, nodes.own),
+            None => Options {
+                replaces_unusable: false,
+                is_needed_for_majority: false,
+                is_only_replica: false,
+                ..options
+            },
         };
 
         Options {
@@ -751,9 +745,6 @@ impl Node {
             cluster: nodes.cluster.0,
             is_witness: nodes.own().is_witness,
             starts_dormant: true,
-            replaces_unusable: self.map().is_some_and(has_other_copy),
-            is_needed_for_majority: self.map().is_some_and(is_needed_for_majority),
-            is_only_replica: self.map().is_some_and(is_only_replica),
             seed: Randomness::new().draw(),
             ..options
         }
@@ -761,6 +752,23 @@ impl Node {
 
     fn current_map(&self) -> Result<Arc<ClusterMap>> {
         self.map().ok_or_else(|| Error::of_fence(self.fenced().unwrap_or_default().to_owned()))
+    }
+}
+
+/// Sets the options that decide which damage the replica on node `own` may repair when it opens.
+pub fn with_placement(options: Options, map: &ClusterMap, own: NodeId) -> Options {
+    let plan = map.groups.get(&options.db.group);
+    let mut placements = plan.into_iter().flat_map(|plan| &plan.replicas);
+
+    Options {
+        // An unusable directory may be replaced by an empty one only if another node has the data.
+        replaces_unusable: placements
+            .any(|placement| placement.node() != own && !placement.is_witness),
+        is_needed_for_majority: plan.is_some_and(|plan| plan.replicas.len() <= 2),
+        is_only_replica: plan.is_some_and(|plan| {
+            plan.leaving.is_empty() && plan.replicas.iter().all(|placement| placement.node() == own)
+        }),
+        ..options
     }
 }
 

@@ -9,12 +9,12 @@
 
 #![deny(clippy::print_stdout)]
 
+mod admin;
 mod backup;
 mod cluster;
 mod config;
 mod fuzz;
 mod notify;
-mod offline;
 mod serve;
 mod server_error;
 
@@ -26,7 +26,6 @@ use strandline_harness::demo;
 use strandline_migration::{export, import};
 
 use config::flags::{self, SettingFlags};
-use offline::{doctor, inspect, repair, verify};
 
 /// Strandline: a persistent key-value server that does not lose acknowledged writes.
 #[derive(Debug, Parser)]
@@ -67,14 +66,8 @@ enum Command {
     Bench(durability_bench::BenchArgs),
     /// Attack crash recovery on a simulated disk, on a real one, or in a cluster.
     Fuzz(fuzz::FuzzArgs),
-    /// Check the disk and the system, and recommend changes.
-    Doctor(doctor::DoctorArgs),
-    /// Print a file of the store as annotated text.
-    Inspect(inspect::InspectArgs),
-    /// Check every checksum of a stopped store.
-    Verify(verify::VerifyArgs),
-    /// Report corruption in a stopped store, and repair its log.
-    Repair(repair::RepairArgs),
+    #[command(flatten)]
+    Admin(store_admin::Command),
     /// Print a completion script for a shell.
     Completions {
         /// The shell.
@@ -84,6 +77,7 @@ enum Command {
 
 /// Runs the subcommand that the arguments of this process name.
 pub fn run() -> ExitCode {
+    strandline_disk::set_admin_program("strandline");
     let arguments = flags::join_values(std::env::args_os().collect());
     let arguments = match flags::hide_secrets(&arguments) {
         Ok(arguments) => arguments,
@@ -110,10 +104,7 @@ pub fn run() -> ExitCode {
         Command::Demo(arguments) => demo::run(arguments),
         Command::Bench(arguments) => durability_bench::run(arguments),
         Command::Fuzz(arguments) => fuzz::run(&arguments),
-        Command::Doctor(arguments) => doctor::run(arguments),
-        Command::Inspect(arguments) => inspect::run(arguments),
-        Command::Verify(arguments) => verify::run(arguments),
-        Command::Repair(arguments) => repair::run(arguments),
+        Command::Admin(command) => error::exit(command.name(), command.run(&admin::Server)),
         Command::Completions { shell } => print_completions(shell),
     }
 }

@@ -1,15 +1,11 @@
 //! Gives each error of the server its advice and its exit code.
 
+use store_admin::REPLACE_NODE;
 use strandline_cli_common::error::advice::{DISK_FULL, advice, advice_on};
 use strandline_cli_common::error::{EXIT_CANNOT, EXIT_USAGE, Error};
 use strandline_node::Error::{Replica, Unauthenticated};
 use strandline_server::config::ConfigError;
 use strandline_server::error::Error as ServerError;
-
-/// Advice for a cluster node that cannot start.
-pub(crate) const REPLACE_NODE: &str = "move the directory away, and start the node with an empty \
-    one; it then receives the data from the other nodes; keep the old directory, which may have \
-    writes that they lack";
 
 /// Converts an error of the server or of its settings into that of a subcommand.
 pub(crate) fn explain(error: impl Into<ServerError>) -> Error {

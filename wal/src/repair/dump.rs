@@ -1,4 +1,4 @@
-//! Describes a segment file as text, for the command `strandline inspect`. Each line after the
+//! Describes a segment file as text, for the command `store-admin inspect`. Each line after the
 //! first starts with the byte offset of what it describes.
 
 use std::path::Path;

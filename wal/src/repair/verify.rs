@@ -1,6 +1,6 @@
 //! Verifies every checksum of a log that is not open.
 //!
-//! The command `strandline verify` uses this. The module `check` does the work, and this one turns
+//! The command `store-admin verify` uses this. The module `check` does the work, and this one turns
 //! its findings into a public report. A `Part` in those findings is one segment of the log.
 
 use std::path::Path;

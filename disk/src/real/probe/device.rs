@@ -1,5 +1,5 @@
 //! Facts about the block device and the file system that hold a directory. The parent module
-//! chooses the sync method from them when a disk is opened, and `strandline doctor` prints them.
+//! chooses the sync method from them when a disk is opened, and `store-admin doctor` prints them.
 //!
 //! On Linux they come from `/sys/dev/block` and `statfs`. A fact that is unavailable, for example
 //! in a container or on another operating system, is reported as unknown instead of being guessed.

@@ -1,6 +1,6 @@
 //! Tests whether a sync method works in a directory, and measures its speed. The parent module asks
 //! for one write per method when a disk is opened, and for a full measurement for
-//! `strandline doctor`.
+//! `store-admin doctor`.
 //!
 //! All measurements use one small file, which is unlinked first so that a crash leaves nothing
 //! behind. Its blocks are written and synced beforehand. The first write to a block also updates

@@ -1,4 +1,4 @@
-//! Aimed crashes during the repair of a corrupt WAL, as by `strandline repair`.
+//! Aimed crashes during the repair of a corrupt WAL, as by `store-admin repair`.
 //!
 //! This module corrupts a segment of a closed store, repairs it, and checks after each crash that:
 //!

@@ -147,7 +147,8 @@ impl Report {
             if self.finding.is_some() {
                 let store = dir.join(STORE);
                 let store = if self.replicas > 1 { store.join("1") } else { store };
-                outln!("check the store's files with: strandline verify {}", quoted(&store));
+                let command = strandline_cli_common::verify_command(&store, self.replicas > 1);
+                outln!("check the store's files with: {command}");
             }
             outln!("the run's directory is kept; remove it with: rm -r {}", quoted(dir));
         }

@@ -387,7 +387,8 @@ fn refusal(error: &Error) -> Refusal {
         Error::Stopped { reason } => Refusal::Storage(format!(
             "writes are refused, reads are served: an entry could not be applied: {reason}; nothing \
              was written; do not restart, because the store may not open again; copy out the \
-             readable data first, then see `strandline repair`"
+             readable data first, then see `{} repair`",
+            strandline_disk::admin_program()
         )),
         error => Refusal::Storage(format!(
             "writes are refused, reads are served: {error}; nothing was written; restart when the \

@@ -15,7 +15,7 @@ use strandline_replication::cluster::{MAP_FILE, SlotSet};
 use crate::replicaof::store::state::random_id;
 
 /// The name of the file in the node's directory.
-pub(crate) const MEMBERSHIP_FILE: &str = "membership.json";
+pub const MEMBERSHIP_FILE: &str = "membership.json";
 const VERSION: u32 = 2;
 
 /// The contents of the file.
@@ -87,6 +87,15 @@ impl MembershipFile {
         let bytes = serde_json::to_vec(membership)?;
         replace_file(&*self.disk, &path, &bytes).map_err(io::Error::other)
     }
+}
+
+/// Checks the file in `dir` without changing it. A node starts without one.
+///
+/// # Errors
+///
+/// If the file cannot be read or decoded.
+pub fn check_membership_file(dir: &Path) -> io::Result<()> {
+    unless_missing(disk::read(dir.join(MEMBERSHIP_FILE)).and_then(|bytes| decode(&bytes).map(drop)))
 }
 
 fn decode(bytes: &[u8]) -> io::Result<Membership> {

@@ -20,6 +20,7 @@ use crate::sync::{Watched, lock};
 
 pub(crate) use forming::Forming;
 pub(crate) use hints::Hints;
+pub use membership_file::{MEMBERSHIP_FILE, check_membership_file};
 
 /// A server's state as a node of a cluster, apart from the map. A standalone server leaves it
 /// empty.

@@ -1,12 +1,11 @@
 //! Subcommands of the real binary: their output, exit codes and advice.
 
+mod admin;
 mod bench;
-mod error_advice;
 mod export;
 mod fuzz;
 mod import;
 mod output;
-mod repair;
 mod spread_data;
 
 use crate::transcript;

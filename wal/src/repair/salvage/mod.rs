@@ -18,7 +18,7 @@
 //! in its tables, so corruption among them loses nothing. If it keeps the log from opening, those
 //! records are trimmed.
 //!
-//! The command `strandline repair` shows the result of `Salvage::plan` to the operator, and then
+//! The command `store-admin repair` shows the result of `Salvage::plan` to the operator, and then
 //! calls `Salvage::apply`. The plan is made from the findings of the offline `check`, in which a
 //! *part* is one segment of the log and a *hole* is a range of missing records.
 

@@ -45,7 +45,7 @@ pub(crate) const CONTROL_TICK: Duration = Duration::from_millis(20);
 
 /// The file that holds the cause for which a node was fenced. The node does not start while it
 /// exists.
-pub(crate) const FENCED_FILE: &str = "FENCED";
+pub const FENCED_FILE: &str = "FENCED";
 
 /// The advice to an operator about a directory that must not be used again. A fenced node has not
 /// compared its entries with those of its groups, and another node may hold a second history.

@@ -3,22 +3,18 @@
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use strandline_engine::{Engine, EngineOptions, KeyspaceId, log_dir, state_dir};
+use tempfile::TempDir;
 
-use crate::common::directory::Directory;
-use crate::common::process::{assert_exit, assert_has, clean_command, run_line};
-
-/// Runs a subcommand and returns its exit code and its combined output.
-fn run(arguments: &str, dir: &Path) -> (i32, String) {
-    run_line(&format!("{arguments} {}", dir.display()))
-}
+use crate::{assert_exit, run};
 
 /// Runs the first command in backquotes that begins with `start`.
 fn paste(advice: &str, start: &str) {
     let mut commands = advice.split('`').skip(1).step_by(2);
     let command = commands.find(|command| command.starts_with(start)).unwrap();
-    assert!(clean_command("sh").args(["-c", command]).status().unwrap().success());
+    assert!(Command::new("sh").args(["-c", command]).status().unwrap().success());
 }
 
 fn open(dir: &Path) -> Engine {
@@ -36,9 +32,9 @@ fn put(db: &Engine, numbers: Range<u8>) {
 }
 
 /// Creates a closed store with 20 entries, of which the first is in a table.
-fn store() -> Directory {
-    let dir = Directory::new();
-    let db = open(&dir.0);
+fn store() -> TempDir {
+    let dir = TempDir::new().unwrap();
+    let db = open(dir.path());
     put(&db, 0..1);
     db.flush().unwrap();
     put(&db, 1..20);
@@ -63,12 +59,12 @@ fn file(dir: &Path, ending: &str, is_wanted: impl Fn(&[u8]) -> bool) -> PathBuf 
 #[test]
 fn entries_in_a_truncated_file_may_have_been_acknowledged() {
     let dir = store();
-    let segment = file(&log_dir(&dir.0), "segment", |bytes| bytes[6] == 2);
+    let segment = file(&log_dir(dir.path()), "segment", |bytes| bytes[6] == 2);
     fs::File::options().write(true).open(segment).unwrap().set_len(1 << 20).unwrap();
-    assert_exit(run("repair", &dir.0), 1, "were durable and are lost");
+    assert_exit(run("repair", dir.path()), 1, "were durable and are lost");
 
-    fs::remove_file(log_dir(&dir.0).join(strandline_wal::WATERMARK_FILE)).unwrap();
-    let output = assert_exit(run("repair", &dir.0), 1, "");
+    fs::remove_file(log_dir(dir.path()).join(strandline_wal::WATERMARK_FILE)).unwrap();
+    let output = assert_exit(run("repair", dir.path()), 1, "");
     assert!(output.contains("may have been acknowledged: the newest file was cut off"), "{output}");
     assert!(!output.contains("perhaps never"), "{output}");
 }
@@ -77,17 +73,17 @@ fn entries_in_a_truncated_file_may_have_been_acknowledged() {
 #[test]
 fn a_corrupt_table_is_restored_with_everything_else() {
     let dir = store();
-    let db = open(&dir.0);
+    let db = open(dir.path());
     put(&db, 20..100);
     db.flush().unwrap();
     // The header of the next segment records that the flushed entries were trimmed.
     put(&db, 100..180);
     db.close().unwrap();
-    corrupt_table(&dir.0);
-    let (code, output) = run("verify", &dir.0);
-    let pasted = format!("`strandline repair {}`", dir.0.display());
+    corrupt_table(dir.path());
+    let (code, output) = run("verify", dir.path());
+    let pasted = format!("`store-admin repair {}`", dir.path().display());
     assert!(code == 1 && output.contains(&pasted), "{output}");
-    let (code, output) = run("repair", &dir.0);
+    let (code, output) = run("repair", dir.path());
     let advice = "nothing was changed: restore the whole directory from one backup, never single files; if there is none, make a copy";
     assert!(code == 1 && output.contains(advice), "{output}");
 }
@@ -96,10 +92,10 @@ fn a_corrupt_table_is_restored_with_everything_else() {
 #[test]
 fn tables_are_rebuilt_from_a_complete_log() {
     let dir = store();
-    corrupt_table(&dir.0);
-    let output = assert_exit(run("repair", &dir.0), 1, "has every entry since the first");
+    corrupt_table(dir.path());
+    let output = assert_exit(run("repair", dir.path()), 1, "has every entry since the first");
     paste(&output, "");
-    let db = open(&dir.0);
+    let db = open(dir.path());
     for number in 0..20 {
         let found = db.get(KeyspaceId::DEFAULT, &[number]).unwrap().unwrap();
         assert_eq!(found[..], vec![number; 100 << 10]);
@@ -110,44 +106,29 @@ fn tables_are_rebuilt_from_a_complete_log() {
 #[test]
 fn the_log_is_untouched_while_a_table_is_corrupt() {
     let dir = store();
-    let db = open(&dir.0);
+    let db = open(dir.path());
     db.flush().unwrap();
     db.close().unwrap();
-    let segment = file(&log_dir(&dir.0), "segment", |bytes| bytes[6] == 2);
+    let segment = file(&log_dir(dir.path()), "segment", |bytes| bytes[6] == 2);
     let whole = fs::read(&segment).unwrap();
     let mut corrupt = whole.clone();
     // This offset is inside the eleventh entry.
     corrupt[1 << 20] ^= 1;
     fs::write(&segment, &corrupt).unwrap();
-    corrupt_table(&dir.0);
+    corrupt_table(dir.path());
     for arguments in ["repair", "repair --apply", "repair --apply --lose-from 1"] {
-        let output = assert_exit(run(arguments, &dir.0), 1, "the only good copy");
+        let output = assert_exit(run(arguments, dir.path()), 1, "the only good copy");
         assert!(!output.contains("without loss") && !output.contains("trimmed:"), "{output}");
         assert_eq!(fs::read(&segment).unwrap(), corrupt, "nothing is changed");
     }
-    paste(&run("repair", &dir.0).1, "mv ");
-    let (_, output) = run("repair", &dir.0);
+    paste(&run("repair", dir.path()).1, "mv ");
+    let (_, output) = run("repair", dir.path());
     let consent = output.split("--lose-from ").nth(1).unwrap().split('`').next().unwrap();
-    assert_has(
-        run(&format!("repair --apply --lose-from {consent}"), &dir.0).1,
+    assert_exit(
+        run(&format!("repair --apply --lose-from {consent}"), dir.path()),
+        0,
         "repaired: the log continues",
     );
-    let db = open(&dir.0);
+    let db = open(dir.path());
     assert!(db.get(KeyspaceId::DEFAULT, &[5]).unwrap().is_some(), "it precedes the corruption");
-}
-
-/// `repair` must not report success for a directory on which the server cannot start.
-#[test]
-fn a_missing_replication_state_file_gets_a_working_remedy() {
-    let dir = Directory::new();
-    let db = open(&dir.0);
-    db.create_keyspace("expiry").unwrap();
-    db.create_keyspace("replies").unwrap();
-    db.create_keyspace("elements").unwrap();
-    db.close().unwrap();
-    for subcommand in ["verify", "repair"] {
-        assert_exit(run(subcommand, &dir.0), 1, "no server starts without it");
-    }
-    paste(&run("repair", &dir.0).1, "echo ");
-    assert_eq!(run("repair", &dir.0).0, 0);
 }

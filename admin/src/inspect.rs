@@ -1,35 +1,35 @@
-//! `strandline inspect KIND PATH`: prints a file of the store as annotated text.
+//! `inspect KIND PATH`: prints a file of the store as annotated text.
 //!
 //! The command only reads, and shows as much of a corrupt file as it can. `docs/format/` describes
 //! the formats. It takes no lock, so for a file of a running node it shows the contents at that
 //! moment.
 
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
-use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
-use strandline_cli_common::error::{self, Error, Result};
+use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::{out, outln};
-use strandline_disk::{Disk, RealDisk, SyncMethod};
-use strandline_server::replicaof::store::state_file;
+use strandline_disk::Disk;
 
-/// Print a file of the store as annotated text.
+use crate::owner::Owner;
+use crate::store::reading_disk;
+
+/// The arguments of `inspect`.
 #[derive(Debug, Args)]
-pub(crate) struct InspectArgs {
+pub struct InspectArgs {
     /// The kind of file.
     #[arg(value_enum)]
-    pub(crate) kind: FileKind,
+    kind: FileKind,
     /// The path of the file.
-    pub(crate) path: PathBuf,
+    path: PathBuf,
     /// Print one JSON object that contains the text.
     #[arg(long)]
-    pub(crate) json: bool,
+    json: bool,
 }
 
 /// The kinds of file that can be inspected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum FileKind {
+enum FileKind {
     /// A segment of the write-ahead log.
     Wal,
     /// A sorted table.
@@ -40,27 +40,24 @@ pub(crate) enum FileKind {
     Manifest,
     /// A replica's identity, term and vote.
     HardState,
-    /// The REPLICAOF state: the node's primary and the timeline history of its log.
+    /// A server's REPLICAOF state: its primary and the timeline history of its log.
     ReplicationState,
 }
 
-/// Prints the file. Exits with 0 if it could be read and 3 if not.
-pub(crate) fn run(args: InspectArgs) -> ExitCode {
-    let outcome = describe(&args).map(|text| {
-        if args.json {
-            outln!("{}", serde_json::json!({"path": args.path.display().to_string(), "text": text}))
-        } else {
-            out!("{text}")
-        }
-        true
-    });
-    error::exit("inspect", outcome)
+/// Prints the file. That succeeds if it can be read, even if it is corrupt.
+pub(crate) fn run(args: &InspectArgs, owner: &dyn Owner) -> Result<()> {
+    let text = describe(args, owner)?;
+    if args.json {
+        outln!("{}", serde_json::json!({"path": args.path.display().to_string(), "text": text}));
+    } else {
+        out!("{text}");
+    }
+    Ok(())
 }
 
-fn describe(args: &InspectArgs) -> Result<String> {
+fn describe(args: &InspectArgs, owner: &dyn Owner) -> Result<String> {
     let path = &args.path;
-    let refused = |source| Error::Path { operation: "read", path: path.clone(), source };
-    let found = std::fs::metadata(path).map_err(refused)?;
+    let found = std::fs::metadata(path).map_err(Error::path("read", path))?;
     if !found.is_file() {
         let reason = format!("{} is not a file: name one of the files in it", path.display());
         return Err(Error::Usage { reason });
@@ -70,33 +67,38 @@ fn describe(args: &InspectArgs) -> Result<String> {
         FileKind::Wal => strandline_wal::inspect_segment(&*disk, path)?,
         FileKind::Table | FileKind::ValueFile => strandline_engine::inspect_table(&disk, path)?,
         FileKind::Manifest => strandline_engine::inspect_manifest(&*disk, path)?,
-        FileKind::HardState => {
-            use strandline_replication::Error as Replica;
-            strandline_replication::inspect_hard_state(&*disk, path).map_err(
-                |error| match error {
-                    Replica::Wal(error) => Error::Log(error),
-                    Replica::Engine(error) => Error::Store(error),
-                    other => refused(std::io::Error::other(other)),
-                },
-            )?
-        }
-        FileKind::ReplicationState => state_file::inspect(&*disk, path)?,
+        FileKind::HardState => inspect_hard_state(&*disk, path)?,
+        FileKind::ReplicationState => owner.inspect_replication_state(&*disk, path)?,
     };
     Ok(text)
 }
 
-/// Opens a disk for reading. Naming the sync method skips the probe, so nothing is written.
-pub(crate) fn reading_disk(path: &Path) -> Result<Arc<dyn Disk>> {
-    Ok(Arc::new(RealDisk::open(path, Some(SyncMethod::PortableFsync))?))
+#[cfg(feature = "replicated")]
+fn inspect_hard_state(disk: &dyn Disk, path: &Path) -> Result<String> {
+    use strandline_replication::Error as Replica;
+
+    strandline_replication::inspect_hard_state(disk, path).map_err(|error| match error {
+        Replica::Wal(error) => Error::Log(error),
+        Replica::Engine(error) => Error::Store(error),
+        other => Error::path("read", path)(std::io::Error::other(other)),
+    })
+}
+
+#[cfg(not(feature = "replicated"))]
+fn inspect_hard_state(_: &dyn Disk, path: &Path) -> Result<String> {
+    Err(crate::owner::lacks_feature(path, "is a file of a replicated store", "replicated"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::sync::Arc;
+    use strandline_cli_common::error;
+    use strandline_disk::{RealDisk, SyncMethod};
     use strandline_wal::{Options, Wal};
 
     fn inspect(kind: FileKind, path: PathBuf) -> Result<String> {
-        describe(&InspectArgs { kind, path, json: false })
+        describe(&InspectArgs { kind, path, json: false }, &crate::Library)
     }
 
     #[test]

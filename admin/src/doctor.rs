@@ -1,19 +1,17 @@
-//! `strandline doctor`: reports what the disk and the system support, and recommends changes.
+//! `doctor`: reports what the disk and the system support, and recommends changes.
 //!
 //! Probing the disk (see [`strandline_disk::probe`]) takes a second or two and leaves no files
 //! behind. The constants below are the thresholds for each recommendation.
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::ExitCode;
 
 use clap::Args;
 use rustix::process::{Resource, getrlimit};
 use serde_json::{Value, json};
-use strandline_cli_common::error::{self, Error, Result};
+use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::{out, outln};
-use strandline_disk::{ProbeReport, ProbeResult, SyncMethod, probe};
-use strandline_node::memory;
+use strandline_disk::{ProbeReport, ProbeResult, SyncMethod, memory, probe};
 
 /// Every connection, table and segment needs a file descriptor.
 const DESCRIPTORS_MIN: u64 = 10_240;
@@ -26,28 +24,26 @@ const MEDIAN_MICROS_MAX: u64 = 5_000;
 /// The highest acceptable ratio of the 99th percentile to the median.
 const TAIL_FACTOR_MAX: u64 = 20;
 
-/// Check the disk and the system, and recommend changes.
+/// The arguments of `doctor`.
 #[derive(Debug, Args)]
-pub(crate) struct DoctorArgs {
+pub struct DoctorArgs {
     /// An existing directory on the disk that will hold the data.
     #[arg(long)]
-    pub(crate) dir: PathBuf,
+    dir: PathBuf,
     /// Print one JSON object.
     #[arg(long)]
-    pub(crate) json: bool,
+    json: bool,
 }
 
-/// Runs the checks. Exits with 0 whatever they find, or 3 if they could not run.
-pub(crate) fn run(args: DoctorArgs) -> ExitCode {
-    let outcome = examine(&args).map(|report| {
-        if args.json {
-            outln!("{}", report.json())
-        } else {
-            out!("{}", report.text())
-        }
-        true
-    });
-    error::exit("doctor", outcome)
+/// Runs the checks. They succeed whatever they find.
+pub(crate) fn run(args: &DoctorArgs) -> Result<()> {
+    let report = examine(args)?;
+    if args.json {
+        outln!("{}", report.json());
+    } else {
+        out!("{}", report.text());
+    }
+    Ok(())
 }
 
 /// The results of the checks.
@@ -73,13 +69,14 @@ fn examine(args: &DoctorArgs) -> Result<Report> {
     });
     directory.map_err(Error::path("examine", &args.dir))?;
 
+    let read: memory::Read = |path| fs::read_to_string(path);
     let limit = getrlimit(Resource::Nofile);
     Ok(Report {
         disk: probe(&args.dir)?,
         descriptors: limit.current,
         descriptors_hard: limit.maximum,
-        memory_available: memory::left(),
-        memory_max: memory::cgroup_limit(),
+        memory_available: memory::left(read),
+        memory_max: memory::cgroup_limit(read),
         processors: std::thread::available_parallelism().map_or(1, usize::from),
     })
 }
@@ -246,6 +243,7 @@ fn shown(limit: Option<u64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use strandline_cli_common::error;
 
     fn report() -> Report {
         let args = DoctorArgs { dir: std::env::temp_dir(), json: true };

@@ -1,4 +1,4 @@
-//! `strandline repair DIR`: reports corruption in a store's log and repairs it.
+//! `repair DIR`: reports corruption in a store's log and repairs it.
 //!
 //! Without `--apply` the command only prints its plan. `--apply` alone makes repairs that lose
 //! nothing: it restores headers, lengths and markers, and drops corrupt entries that are already in
@@ -11,60 +11,64 @@
 //! backup.
 
 use std::path::Path;
-use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::{Value, json};
-use strandline_cli_common::error::{self, Error, Result};
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::quoted;
 use strandline_disk::remove_durably;
-use strandline_replication::COMMIT_POINT_FILE;
-use strandline_server::config::quoted;
-use strandline_server::replicaof::store::state_file;
 use strandline_wal::{Lsn, Positions, Salvage, Tail};
 
-use super::store::{OfflineStore, StoreArgs};
-use super::verify::{self, Corruption, HARD_STATE_FILE, describe_flushed, verify_store};
-use crate::server_error::REPLACE_NODE;
+use crate::corruption::Corruption;
+use crate::owner::Owner;
+use crate::store::{COMMIT_POINT_FILE, OfflineStore, StoreArgs};
+use crate::verify::{self, describe_flushed, verify_store};
 
-/// Report corruption in the log of a stopped store, and repair it.
+/// The arguments of `repair`.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct RepairArgs {
+pub struct RepairArgs {
     #[command(flatten)]
-    pub(crate) store: StoreArgs,
+    store: StoreArgs,
     /// Only print the plan. This is the default.
     #[arg(long, conflicts_with = "apply")]
-    pub(crate) dry_run: bool,
+    dry_run: bool,
     /// Carry out the plan.
     #[arg(long)]
-    pub(crate) apply: bool,
+    apply: bool,
     /// Accept the loss of acknowledged entries from this position on, as shown in the plan.
     #[arg(long, value_name = "POSITION", requires = "apply")]
-    pub(crate) lose_from: Option<u64>,
+    lose_from: Option<u64>,
     /// Repair locally even though this is a replica, because no other node has the data.
     #[arg(long)]
-    pub(crate) without_peers: bool,
+    without_peers: bool,
     /// Print one JSON object for each group.
     #[arg(long)]
-    pub(crate) json: bool,
+    json: bool,
 }
 
-/// Runs the repair. Exits with 0 if the store is intact or was repaired without loss, 1 if
-/// corruption remains or entries were lost, and 3 if it could not run.
-pub(crate) fn run(args: RepairArgs) -> ExitCode {
-    let outcome = args.store.each_group().and_then(|groups| {
-        if args.apply && groups.len() > 1 {
-            let reason = "the directory holds several groups: select one with --group".into();
-            return Err(Error::Usage { reason });
-        }
-        groups.into_iter().try_fold(true, |is_good, store| {
-            let args = RepairArgs { store, ..args.clone() };
-            let report = repair(&args)?;
-            args.store.print(args.json, &report.text(), report.json(&args.store.dir));
-            Ok(is_good && report.is_good())
-        })
-    });
-    error::exit("repair", outcome)
+/// Runs the repair. Returns whether the store needs no repair now, even if this one has discarded
+/// entries with the user's consent.
+pub(crate) fn run(args: &RepairArgs, owner: &dyn Owner) -> Result<bool> {
+    let groups = args.store.each_group()?;
+    if args.apply && groups.len() > 1 {
+        let reason = "the directory holds several groups: select one with --group".into();
+        return Err(Error::Usage { reason });
+    }
+
+    let mut is_good = true;
+    for store in groups {
+        let args = RepairArgs { store, ..args.clone() };
+        let report = repair(&args, owner)?;
+        args.store.print(args.json, &report.text(), report.json(&args.store.dir));
+        is_good &= report.is_good();
+    }
+    Ok(is_good)
 }
+
+/// Advice for a cluster node that cannot start.
+pub const REPLACE_NODE: &str = "move the directory away, and start the node with an empty one; it \
+    then receives the data from the other nodes; keep the old directory, which may have writes \
+    that they lack";
 
 /// The reason why the log is not truncated when the manifest is unreadable.
 const NO_MANIFEST: &str = "the manifest cannot be read, so it is unknown which log entries are \
@@ -97,7 +101,7 @@ struct Report {
     flushed: Option<u64>,
     /// The number of corruptions that remain after the repair and affect needed data.
     left: usize,
-    /// Whether a server opened the store after the repair, which prevents verifying it again.
+    /// Whether a program opened the store after the repair, which prevents verifying it again.
     is_started: bool,
     /// Whether the node stopped during a full sync, which it resumes at start-up.
     is_unfinished: bool,
@@ -107,9 +111,9 @@ struct Report {
     command: String,
 }
 
-fn repair(args: &RepairArgs) -> Result<Report> {
-    let mut store = OfflineStore::open(&args.store)?;
-    let found = verify_store(&store)?;
+fn repair(args: &RepairArgs, owner: &dyn Owner) -> Result<Report> {
+    let mut store = verify::open(&args.store, owner)?;
+    let found = verify_store(&store, owner, args.json)?;
     let state = store.state();
     let is_state_corrupt = found.other_corruptions.iter().any(|one| one.is_in(&state));
     // If tables are corrupt, the log may hold the only good copy of their data.
@@ -129,9 +133,9 @@ fn repair(args: &RepairArgs) -> Result<Report> {
         }
         _ => salvage,
     };
-    let salvage = judged(Salvage::plan(&*store.disk, &store.log, needed)?);
+    let salvage = judged(Salvage::plan(&**store.disk(), &store.log(), needed)?);
 
-    let peer = peer(&store).filter(|_| !args.without_peers);
+    let peer = peer(&found, &store).filter(|_| !args.without_peers);
     let mut report = Report {
         remedy: remedy(&found, &store),
         log_corruptions: Vec::new(),
@@ -140,7 +144,7 @@ fn repair(args: &RepairArgs) -> Result<Report> {
         flushed: found.flushed,
         left: 0,
         is_started: false,
-        is_unfinished: found.copy.is_some(),
+        is_unfinished: found.copy().is_some(),
         command: args.store.command("repair")
             + if args.without_peers { " --without-peers" } else { "" },
         salvage,
@@ -150,7 +154,7 @@ fn repair(args: &RepairArgs) -> Result<Report> {
     }
 
     let journal = if report.salvage.cut.is_some() {
-        strandline::journal_backups(&*store.disk, &store.dir)?
+        strandline::journal_backups(&**store.disk(), store.dir())?
     } else {
         Vec::new()
     };
@@ -163,22 +167,22 @@ fn repair(args: &RepairArgs) -> Result<Report> {
         let may_cut =
             report.salvage.cut.zip(lose_from).is_some_and(|(cut, from)| cut.first >= from);
         if may_cut && report.salvage.blocked_reason.is_none() {
-            strandline::discard_journal(&*store.disk, &store.dir)?;
+            strandline::discard_journal(&**store.disk(), store.dir())?;
             // A replica's commit point would prove the loss that the operator has just accepted.
-            remove_durably(&*store.disk, &store.file(COMMIT_POINT_FILE))?;
+            remove_durably(&**store.disk(), &store.file(COMMIT_POINT_FILE))?;
         }
 
         store.release_log();
-        let salvage = Salvage::apply(&*store.disk, &store.log, needed, lose_from)?;
+        let salvage = Salvage::apply(&**store.disk(), &store.log(), needed, lose_from)?;
         report.salvage = judged(salvage);
         report.is_started = report.salvage.is_applied && !store.lock_again()?;
         if report.salvage.is_applied && !report.is_started {
-            let left = verify_store(&store)?;
+            let left = verify_store(&store, owner, args.json)?;
             report.left = left.other_corruptions.len();
             report.remedy = peer.or_else(|| remedy(&left, &store));
             // Corrupt log entries do not count if the tables already hold them.
             if !left.log_corruptions.is_empty()
-                && Salvage::plan(&*store.disk, &store.log, needed)?.is_needed()
+                && Salvage::plan(&**store.disk(), &store.log(), needed)?.is_needed()
             {
                 report.left += left.log_corruptions.len();
             }
@@ -199,31 +203,25 @@ fn move_aside(state: &Path) -> String {
 /// rebuilt from a valid log that was never trimmed, unless some of them were ingested.
 fn remedy(found: &verify::Report, store: &OfflineStore) -> Option<String> {
     let state = store.state();
-    let state_path = store.file(state_file::STATE_FILE);
-    let is_whole =
-        found.first == 1 && found.log_corruptions.is_empty() && found.tail == Tail::Clean;
-    let mut steps = Vec::new();
-    if found.other_corruptions.iter().any(|one| one.is_in(&state_path)) {
-        steps.push(state_file::remedy(&state_path));
-        if found.missing_state_file.is_some() {
-            steps.push(format!(
-                "if it was a node of a cluster, it lacks {HARD_STATE_FILE}: {REPLACE_NODE}"
-            ));
+    let (in_state, others): (Vec<_>, Vec<_>) =
+        found.other_corruptions.iter().partition(|one| one.is_in(&state));
+    let steps = others.iter().map(|one| one.remedy().map(str::to_owned));
+    let mut steps = steps.collect::<Option<Vec<_>>>()?;
+    steps.dedup();
+
+    if !in_state.is_empty() {
+        let is_whole =
+            found.first == 1 && found.log_corruptions.is_empty() && found.tail == Tail::Clean;
+        if !is_whole || found.names_tables {
+            return None;
         }
-    }
-    if found.other_corruptions.iter().any(|one| one.is_in(&state)) {
         steps.push(format!(
             "the log is valid and has every entry since the first, so the tables can be rebuilt \
              from it: {}, and start the store",
             move_aside(&state)
         ));
-        if !is_whole || found.names_tables {
-            return None;
-        }
     }
-    let is_all =
-        found.other_corruptions.iter().all(|one| one.is_in(&state) || one.is_in(&state_path));
-    (is_all && !steps.is_empty()).then(|| steps.join("; "))
+    (!steps.is_empty()).then(|| steps.join("; "))
 }
 
 /// Explains why the log is left untouched while tables are corrupt, and what to do instead.
@@ -245,28 +243,28 @@ fn both_corrupt(found: &verify::Report, state: &Path, command: &str) -> String {
 }
 
 /// Returns advice on recovering from another node, if this node is a replica.
-fn peer(store: &OfflineStore) -> Option<String> {
-    if store.file(HARD_STATE_FILE).exists() {
-        return Some(format!(
+fn peer(found: &verify::Report, store: &OfflineStore) -> Option<String> {
+    if !store.is_of_node() {
+        return found.own.peer.clone();
+    }
+    // A fenced node may hold a second history, and the cause says what to do with its directory.
+    store.fence().or_else(|| {
+        Some(format!(
             "this is a node of a cluster: start it, and its peers will repair it; if it does not \
              start, {REPLACE_NODE}"
-        ));
-    }
-    let follows =
-        state_file::read(&*store.disk, &store.file(state_file::STATE_FILE)).ok()?.follows?;
-    Some(format!(
-        "this is a replica of {follows}: move the directory away, start with an empty one, and \
-         run REPLICAOF {} (unless replicaof is configured; set masterauth first if the primary \
-         has a password) to get a full sync",
-        follows.as_words()
-    ))
+        ))
+    })
 }
 
 impl Report {
     fn is_good(&self) -> bool {
-        let is_repaired = self.salvage.is_applied && self.salvage.cut.is_none() && self.left == 0;
-        let is_valid = self.log_corruptions.is_empty() && self.other_corruptions.is_empty();
-        is_repaired || (is_valid && !self.salvage.is_needed())
+        let salvage = &self.salvage;
+        if salvage.is_applied {
+            return self.left == 0;
+        }
+        // Corrupt log entries need no repair if the tables already hold them.
+        let is_log_usable = self.log_corruptions.is_empty() || salvage.blocked_reason.is_none();
+        is_log_usable && !salvage.is_needed() && self.other_corruptions.is_empty()
     }
 
     /// Returns the next action for the user.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use strandline_engine::{Engine, EngineOptions, KeyspaceId, group_dir, log_dir, state_dir};
 use tempfile::TempDir;
 
-use crate::common::process::{binary, run_line, succeed};
+use crate::{assert_exit, binary, contents};
 
 const BLOCK: u64 = 4096;
 
@@ -61,23 +61,6 @@ fn corrupt(path: &Path, offset: u64, len: usize) {
     file.write_all_at(&vec![0xa5; len], offset).unwrap();
 }
 
-/// Returns the contents of every file in the directory except the lock file.
-fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let mut found = BTreeMap::new();
-    let mut dirs = vec![dir.to_path_buf()];
-    while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(dir).unwrap() {
-            let path = entry.unwrap().path();
-            match path.is_dir() {
-                true => dirs.push(path),
-                false if path.ends_with("LOCK") => {}
-                false => drop(found.insert(path.clone(), fs::read(path).unwrap())),
-            }
-        }
-    }
-    found
-}
-
 /// Runs a subcommand with `--json` and returns its exit code and output.
 fn run(arguments: &str, dir: &TempDir) -> (i32, Value) {
     let mut command = binary();
@@ -124,15 +107,14 @@ fn held(dir: &Path) -> Vec<u32> {
 fn a_valid_store_needs_no_repair() {
     let dir = store(10);
     let before = contents(dir.path());
-    let (code, output) = run("verify", &dir);
-    assert_eq!((code, &output["lacks_replication_state"]), (0, &json!(true)), "no server wrote it");
+    assert_eq!(expect("verify", &dir, 0)["corruptions"], json!([]));
     let (code, output) = run("repair", &dir);
     assert_eq!((code, &output["needed"]), (0, &Value::Bool(false)), "{output}");
     assert_eq!(run("repair --apply", &dir).0, 0);
     assert_eq!(contents(dir.path()), before);
     assert_eq!(run("repair --apply --dry-run", &dir).0, 2, "one or the other");
     assert_eq!(run("repair --lose-from 3", &dir).0, 2, "with --apply only");
-    assert_eq!(run_line(&format!("repair {}/nowhere --json", dir.path().display())).0, 3);
+    assert_eq!(crate::run("repair --json", &dir.path().join("nowhere")).0, 3);
 }
 
 #[test]
@@ -148,11 +130,12 @@ fn a_lost_end_is_reported_and_discarded_only_with_consent() {
         fs::write(newest, old).unwrap();
 
         let error = Engine::open(dir.path(), options()).map(drop).unwrap_err().to_string();
-        assert!(error.contains("lost synced writes") && error.contains("repair"), "{error}");
+        assert!(error.contains("lost synced writes"), "{error}");
+        assert!(error.contains("`store-admin repair`"), "{error}");
         expect("verify", &dir, 1);
         apply("", &dir, 1, false);
 
-        apply(&format!("--lose-from {first_lost}"), &dir, 1, true);
+        apply(&format!("--lose-from {first_lost}"), &dir, 0, true);
         expect("verify", &dir, 0);
         assert_eq!(held(dir.path()).len(), 40);
     }
@@ -206,8 +189,8 @@ fn discarding_acknowledged_entries_needs_confirmation() {
         apply(&refused, &dir, 1, false);
         assert_eq!(contents(dir.path()), before);
     }
-    // Exit code 1 says that entries were discarded.
-    let output = apply(&format!("--lose-from {first}"), &dir, 1, true);
+    // A loss that the user has permitted is a success.
+    let output = apply(&format!("--lose-from {first}"), &dir, 0, true);
     for one in output["aside"].as_array().unwrap() {
         let kept = fs::read(one["kept_as"].as_str().unwrap()).unwrap();
         let was = &before[Path::new(one["file"].as_str().unwrap())];
@@ -242,7 +225,7 @@ fn discarding_entries_sets_the_journal_of_unsynced_writes_aside() {
     apply(&format!("--lose-from {}", first + 1), &dir, 1, false);
     assert!(journal.exists(), "a refused repair changes nothing");
 
-    let output = apply(&format!("--lose-from {first}"), &dir, 1, true);
+    let output = apply(&format!("--lose-from {first}"), &dir, 0, true);
     let aside = output["aside"].as_array().unwrap().last().unwrap();
     assert!(!journal.exists() && Path::new(aside["kept_as"].as_str().unwrap()).exists());
     let db = strandline::Db::open(dir.path()).unwrap();
@@ -286,7 +269,7 @@ fn restarting_a_short_log_needs_confirmation() {
     let output = apply("--lose-from 1000", &dir, 1, false);
     assert!(output["advice"].as_str().unwrap().contains("mount it; otherwise restore"), "{output}");
     assert_eq!(contents(dir.path()), before);
-    apply(&format!("--lose-from {}", output["flushed"].as_u64().unwrap() + 1), &dir, 1, true);
+    apply(&format!("--lose-from {}", output["flushed"].as_u64().unwrap() + 1), &dir, 0, true);
     assert_eq!(held(dir.path()), (1..=40).collect::<Vec<_>>());
 }
 
@@ -312,7 +295,7 @@ fn discarding_a_missing_tail_needs_confirmation() {
         let output = apply("", &dir, 1, false);
         let first = output["discarded"][0].as_u64().unwrap();
         assert_eq!(output["discarded"], json!([first, null]), "{output}");
-        apply(&format!("--lose-from {first}"), &dir, 1, true);
+        apply(&format!("--lose-from {first}"), &dir, 0, true);
         let end = u32::try_from(first).unwrap();
         assert_eq!(held(dir.path()), (1..end).collect::<Vec<_>>());
     }
@@ -398,7 +381,7 @@ fn random_corruption_always_gets_a_report() {
             assert!((0..=1).contains(&code), "turn {turn}, {}: {output}", path.display());
         }
         for path in segments(dir.path()) {
-            succeed(&format!("inspect wal {}", path.display()));
+            assert_exit(crate::run("inspect wal", &path), 0, "");
         }
     }
     assert!(run("repair --apply --lose-from 1", &dir).1["advice"].is_string());

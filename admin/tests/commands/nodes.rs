@@ -1,0 +1,225 @@
+//! Runs `verify` and `repair` on the directory of a replicated store.
+
+use std::fs;
+use std::net::{TcpListener, UdpSocket};
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+use strandline::replicated::{Node, NodeOptions};
+use strandline::{Db, Result};
+use tempfile::TempDir;
+
+use crate::{Files, assert_exit, contents, run};
+
+/// The closed node of a cluster of one, with its files after its first run and after its last.
+struct Alone {
+    dir: TempDir,
+    /// Marks the node's port as reserved, in the same way as the server's tests.
+    reservation: UdpSocket,
+    old: Files,
+    current: Files,
+}
+
+impl Alone {
+    fn new() -> Alone {
+        let ports = (0..20_000).map(|step| 10_000 + (std::process::id() + step) % 20_000);
+        let reservation =
+            ports.filter_map(|port| UdpSocket::bind(format!("127.0.0.2:{port}")).ok()).find(
+                |held| TcpListener::bind(("127.0.0.1", held.local_addr().unwrap().port())).is_ok(),
+            );
+        let mut alone = Alone {
+            dir: TempDir::new().unwrap(),
+            reservation: reservation.unwrap(),
+            old: Files::new(),
+            current: Files::new(),
+        };
+
+        alone.old = alone.write("old", &["default"]);
+        // The second store changes the cluster map.
+        alone.current = alone.write("current", &["default", "orders"]);
+        alone
+    }
+
+    fn open(&self) -> Result<Node> {
+        let address = format!("127.0.0.1:{}", self.reservation.local_addr().unwrap().port());
+        Node::open(&self.dir, NodeOptions::new(&address, &address).init(true))
+    }
+
+    fn write(&self, value: &str, stores: &[&str]) -> Files {
+        let node = self.open().unwrap();
+        for name in stores {
+            let db = node.store(name, &Db::options()).unwrap();
+            db.put("flushed", value).unwrap();
+            db.compact_range(..).unwrap();
+            db.put("key", value).unwrap();
+        }
+        node.close().unwrap();
+        contents(self.dir.path())
+    }
+
+    fn read(&self, key: &str) -> Result<Option<Vec<u8>>> {
+        let node = self.open()?;
+        let value = node.store("default", &Db::options())?.get(key)?;
+        node.close()?;
+        Ok(value.map(|value| value.to_vec()))
+    }
+
+    /// Puts the current files back, and damages those whose path has `part`. Returns all files.
+    fn damage(&self, part: &str, damage: Damage) -> Files {
+        let is_hit = |path: &Path| path.to_string_lossy().contains(part);
+        let mut files = self.current.clone();
+        files.retain(|path, _| !is_hit(path));
+        let source = if damage == Damage::Outdated { &self.old } else { &self.current };
+        for (path, bytes) in source.iter().filter(|(path, _)| is_hit(path)) {
+            match damage {
+                Damage::Missing => None,
+                Damage::Zeros => files.insert(path.clone(), vec![0; bytes.len()]),
+                Damage::Outdated => files.insert(path.clone(), bytes.clone()),
+            };
+        }
+        self.put_back(&files);
+        files
+    }
+
+    fn put_back(&self, files: &Files) {
+        fs::remove_dir_all(&self.dir).unwrap();
+        for (path, bytes) in files {
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, bytes).unwrap();
+        }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn run(&self, arguments: &str) -> (i32, String) {
+        run(arguments, self.dir.path())
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Damage {
+    Missing,
+    Zeros,
+    Outdated,
+}
+
+#[test]
+fn a_closed_node_is_valid_and_a_running_one_is_refused() {
+    let alone = Alone::new();
+    assert_exit(alone.run("verify"), 0, "group 2:");
+    assert_exit(alone.run("repair"), 0, "there is nothing to repair");
+    assert_exit(run("inspect hard-state", &alone.path("groups/1/hard-state")), 0, "(current)");
+    assert!(contents(alone.dir.path()) == alone.current, "a trial start changes no file");
+
+    // This node has not opened any log yet.
+    let node = alone.open().unwrap();
+    assert_exit(alone.run("verify"), 3, "is locked");
+    node.close().unwrap();
+}
+
+#[test]
+fn each_file_that_a_start_needs_is_verified() {
+    let alone = Alone::new();
+    for (part, damage, finding) in [
+        ("/cluster-map", Damage::Missing, "cluster-map: the file is missing"),
+        ("/cluster-map", Damage::Zeros, "cluster-map: the file has no valid copy"),
+        ("groups/1/hard-state", Damage::Missing, "hard-state: the file is missing"),
+        ("groups/1/hard-state", Damage::Zeros, "hard-state: wrong magic"),
+        ("groups/1/hard-state", Damage::Outdated, "hard-state: it is older"),
+        ("groups/2/", Damage::Missing, "groups/2: the cluster map lists this replica"),
+    ] {
+        let files = alone.damage(part, damage);
+        assert_exit(alone.run("verify --group 1"), 1, finding);
+        assert_exit(
+            alone.run("repair --group 1 --apply --without-peers"),
+            1,
+            "nothing was changed",
+        );
+        assert!(contents(alone.dir.path()) == files, "{part}");
+    }
+
+    let map = alone.path("cluster-map");
+    alone.put_back(&alone.current);
+    fs::write(&map, &alone.old[&map]).unwrap();
+    assert_exit(alone.run("verify"), 1, "cluster-map: outdated");
+
+    alone.put_back(&alone.current);
+    fs::write(alone.path("FENCED"), "it was rolled back").unwrap();
+    assert_exit(alone.run("verify"), 1, "fenced: it was rolled back");
+    let output = assert_exit(alone.run("repair"), 1, "nothing was changed: this node is fenced");
+    assert!(!output.contains("move the directory away"), "{output}");
+}
+
+/// Only the commit point shows that such a log has lost its end.
+#[test]
+fn an_outdated_log_is_found_although_it_continues_the_tables() {
+    let alone = Alone::new();
+    let node = alone.open().unwrap();
+    node.store("default", &Db::options()).unwrap().put("key", "newest").unwrap();
+    node.close().unwrap();
+
+    let is_old = |path: &Path| {
+        path.starts_with(alone.path("groups/1/log"))
+            || path.starts_with(alone.path("groups/1/state"))
+    };
+    let mut files = contents(alone.dir.path());
+    files.retain(|path, _| !is_old(path));
+    files.extend(alone.current.clone().into_iter().filter(|(path, _)| is_old(path)));
+    alone.put_back(&files);
+
+    assert_exit(alone.run("verify"), 1, "log: outdated: it ends at entry");
+    alone.read("key").unwrap_err();
+}
+
+#[test]
+fn a_cluster_of_one_starts_after_a_permitted_loss() {
+    let alone = Alone::new();
+    let node = alone.open().unwrap();
+    let db = node.store("default", &Db::options()).unwrap();
+    db.put("key", "a value that will be lost").unwrap();
+    db.put("key", "and a later one").unwrap();
+
+    // Closing may flush, so the files are taken while the node runs, as a crash would leave them.
+    let mut files = contents(alone.dir.path());
+    node.close().unwrap();
+    for (_, bytes) in files.iter_mut().filter(|(path, _)| path.starts_with(alone.path("groups/1")))
+    {
+        if let Some(at) = bytes.windows(12).position(|window| window == b"will be lost") {
+            bytes[at] ^= 1;
+        }
+    }
+    alone.put_back(&files);
+
+    let plan = assert_exit(alone.run("repair --group 1 --json"), 1, "");
+    let first = &serde_json::from_str::<Value>(&plan).unwrap()["discarded"][0];
+    let apply = format!("repair --group 1 --apply --lose-from {first}");
+    assert_exit(alone.run(&apply), 1, "use --without-peers");
+    assert_exit(alone.run(&format!("{apply} --without-peers")), 0, "repaired: the log continues");
+    assert_exit(alone.run("verify"), 0, "");
+    assert_eq!(alone.read("key").unwrap().unwrap(), b"current");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_node_that_passes_starts_with_all_its_data() {
+    let alone = Alone::new();
+    for path in alone.current.keys().filter(|path| !path.starts_with(alone.path("groups/2"))) {
+        let zeros = vec![0; alone.current[path].len()];
+        let replacements = [None, Some(&zeros)].into_iter().chain(alone.old.get(path).map(Some));
+        for (case, bytes) in replacements.enumerate() {
+            let mut files = alone.current.clone();
+            files.remove(path);
+            files.extend(bytes.map(|bytes| (path.clone(), bytes.clone())));
+            alone.put_back(&files);
+
+            let (code, output) = alone.run("verify --group 1");
+            println!("{} in case {case}: {code}", path.display());
+            assert!(code <= 1, "{output}");
+            if code == 0 {
+                assert_eq!(alone.read("key").unwrap().unwrap(), b"current");
+            }
+        }
+    }
+}

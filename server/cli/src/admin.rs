@@ -1,0 +1,83 @@
+//! The server's part in `inspect`, `verify` and `repair`, whose code is in [`store_admin`].
+//!
+//! A server has two files that the library lacks: `replication-state` if it is standalone, and
+//! `membership.json` if it is a node without the setting `join`.
+
+use std::path::Path;
+
+use store_admin::{Corruption, OfflineStore, OwnFiles, Owner};
+use strandline_cli_common::error::Result;
+use strandline_disk::Disk;
+use strandline_server::cluster::state::{MEMBERSHIP_FILE, check_membership_file};
+use strandline_server::replicaof::store::state_file;
+
+/// The owner of a server's directory. It also accepts the directories of the library.
+pub(crate) struct Server;
+
+impl Owner for Server {
+    fn admit(&self, _: &OfflineStore) -> Result<()> {
+        Ok(())
+    }
+
+    fn check_files(&self, store: &OfflineStore, has_entries: bool) -> Result<OwnFiles> {
+        let mut found = OwnFiles::default();
+        if let Err(error) = check_membership_file(store.dir()) {
+            found.corruptions.push(Corruption::in_file(&store.dir().join(MEMBERSHIP_FILE), error));
+        }
+
+        let path = store.file(state_file::STATE_FILE);
+        // The first server to open a restored directory creates the file.
+        let is_missing =
+            has_entries && !path.exists() && !store.is_of_node() && !store.is_restored();
+        if path.is_file() {
+            read_state_file(&**store.disk(), &path, &mut found)?;
+        } else if is_missing && store.has_server_keyspaces() {
+            let text = "the file is missing, and no server starts without it";
+            let corruption = Corruption::in_file(&path, text);
+            found.corruptions.push(corruption.with_remedy(state_file::remedy(&path)));
+        } else if is_missing {
+            found.note = Some(format!(
+                "{} does not exist: an embedded store does not need it, but a server does",
+                path.display()
+            ));
+        }
+
+        let copy = found.pending_copy.filter(|last| *last > 0);
+        found.json.insert("unfinished_full_sync".into(), copy.into());
+        found.json.insert("lacks_replication_state".into(), is_missing.into());
+        Ok(found)
+    }
+
+    fn inspect_replication_state(&self, disk: &dyn Disk, path: &Path) -> Result<String> {
+        Ok(state_file::inspect(disk, path)?)
+    }
+}
+
+fn read_state_file(disk: &dyn Disk, path: &Path, found: &mut OwnFiles) -> Result<()> {
+    match state_file::read(disk, path) {
+        Ok(content) => {
+            found.pending_copy = content.copy.map(|copy| copy.0);
+            found.peer = content.follows.map(|follows| {
+                format!(
+                    "this is a replica of {follows}: move the directory away, start with an empty \
+                     one, and run REPLICAOF {} (unless replicaof is configured; set masterauth \
+                     first if the primary has a password) to get a full sync",
+                    follows.as_words()
+                )
+            });
+        }
+        Err(error) => {
+            let corruption = Corruption::of_store(error, path)?;
+            found.corruptions.push(corruption.with_remedy(state_file::remedy(path)));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn store_admin_knows_the_keyspaces_of_a_server() {
+        assert_eq!(store_admin::SERVER_KEYSPACES, strandline_redis::state::apply::KEYSPACES);
+    }
+}
