@@ -186,21 +186,30 @@ impl Db {
     /// [`Error::InvalidArgument`] if the store already has a machine, [`Error::ReadOnly`], or
     /// [`Error::Closed`].
     pub fn register<M: Machine>(&self, machine: M) -> Result<MachineHandle<M>> {
+        self.register_shared(Arc::new(machine))
+    }
+
+    /// Like [`register`](Self::register), for a caller that keeps access to the machine.
+    pub(crate) fn register_shared<M: Machine>(&self, machine: Arc<M>) -> Result<MachineHandle<M>> {
         let store = Arc::clone(self.store());
         let writer = self.store().writer()?;
         writer.log().check_writable()?;
         writer.machine().register(Box::new(move |command, context| {
             #[cfg(feature = "simulation")]
             if store.replica().is_some_and(|replica| replica.host().discards_run()) {
-                run(&machine, &store, command, context.clone());
+                run(&*machine, &store, command, context.clone());
             }
-            run(&machine, &store, command, context)
+            run(&*machine, &store, command, context)
         }))?;
 
         // This node may have been passed over as the leader for its earlier machine, or for none.
         #[cfg(feature = "replicated")]
         if let Some(replica) = writer.log().replica() {
             replica.handler().health.reset(M::VERSION);
+            #[cfg(feature = "simulation")]
+            replica
+                .host()
+                .observe_machine(|reply| value::decode::<M::Reply>(reply).err().map(message));
         }
 
         let registration = Arc::new(Registration(Arc::clone(self.store())));

@@ -234,6 +234,21 @@ impl Options {
         self.clone().with_engine(|engine| engine.wal.new_log_id = new_log_id)
     }
 
+    /// Checks the options of a store whose node is given separately.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn validate_for_replica(&self) -> Result<()> {
+        let reason = if self.is_read_only {
+            "a replica cannot be opened read-only; use `Options::stale_replica` instead"
+        } else if !self.creates {
+            "a node creates its directory when it is opened, so its stores cannot forbid that"
+        } else if self.node.is_some() {
+            "the options of a node's store must not name a node of their own"
+        } else {
+            return self.validate();
+        };
+        Err(Error::InvalidArgument(reason.into()))
+    }
+
     pub(crate) fn validate(&self) -> Result<()> {
         if self.sync_interval < Duration::from_millis(1) {
             return Err(Error::InvalidArgument("sync_interval must be at least 1 ms".into()));

@@ -52,7 +52,9 @@ impl std::fmt::Debug for Snapshot {
 
 impl Snapshot {
     pub(crate) fn new(store: Arc<Store>, view: Result<Arc<engine::View>>) -> Self {
-        Self { view, now_ms: store.now_ms(), store }
+        let now_ms = store.now_ms();
+        store.lifecycle().show_read();
+        Self { view, now_ms, store }
     }
 
     pub(crate) async fn new_async(store: &Arc<Store>) -> Self {

@@ -104,6 +104,11 @@ impl Node {
         if crate::testing::is_running() {
             return Err(crate::testing::replication_refused());
         }
+        #[cfg(feature = "simulation")]
+        if strandline_simulation::scheduler::Scheduler::current().is_some() {
+            let reason = "a cluster test opens the store itself; let your code take the `Db`";
+            return Err(Error::InvalidArgument(reason.into()));
+        }
 
         let node_options = bring_local_store(options.of_node()?, dir.as_ref())?;
         Ok(Node(Arc::new(Inner {
@@ -124,7 +129,7 @@ impl Node {
     /// Implements [`Options::replicated`].
     pub(crate) fn open_store(dir: &Path, node: NodeOptions, options: &Options) -> Result<Db> {
         let options = Options { node: None, creates: true, ..options.clone() };
-        check_options(&options)?;
+        options.validate_for_replica()?;
 
         // After an error the node is closed explicitly. One that has just been fenced would
         // otherwise still hold its port when this call returns.
@@ -150,7 +155,7 @@ impl Node {
 
     /// Opens the replica of one store. If it `owns_node`, closing the store closes the node too.
     fn start(&self, name: &str, options: &Options, owns_node: bool) -> Result<Db> {
-        check_options(options)?;
+        options.validate_for_replica()?;
         let node = self.member()?;
         let stores = &self.0.stores;
         let handler = RequestHandler::new();
@@ -239,17 +244,4 @@ impl Drop for Inner {
             std::mem::forget(Arc::clone(&self.joining));
         }
     }
-}
-
-fn check_options(options: &Options) -> Result<()> {
-    let reason = if options.is_read_only {
-        "a replica cannot be opened read-only; use `Options::stale_replica` instead"
-    } else if !options.creates {
-        "a node creates its directory when it is opened, so its stores cannot forbid that"
-    } else if options.node.is_some() {
-        "the options of a node's store must not name a node of their own"
-    } else {
-        return options.validate();
-    };
-    Err(Error::InvalidArgument(reason.into()))
 }

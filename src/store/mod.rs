@@ -128,6 +128,10 @@ impl Store {
         let has_crashed = matches!(log, Log::Local(_)) && !engine.recovery().closed;
         let recovered = has_crashed.then(|| Position(engine.log().last().0));
 
+        let lifecycle = Arc::new(Lifecycle::new());
+        #[cfg(feature = "simulation")]
+        let lifecycle = log.replica().and_then(Lifecycle::in_cluster_test).unwrap_or(lifecycle);
+
         let writer = Arc::new(Writer::new(engine, log, &disk, options)?);
         let access = if options.is_read_only {
             let options = Box::new(options.clone());
@@ -144,7 +148,7 @@ impl Store {
 
         Ok(Self {
             access,
-            lifecycle: Arc::new(Lifecycle::new()),
+            lifecycle,
             losses: Arc::default(),
             cold_reads: Arc::new(ColdReads::new()),
             durability: options.durability,
@@ -168,6 +172,7 @@ impl Store {
     }
 
     /// Returns the writer, unless the store is closed or belongs to the parent process.
+    #[cfg_attr(feature = "simulation", track_caller)]
     pub(crate) fn writer(&self) -> Result<Cow<'_, Arc<Writer>>> {
         self.lifecycle.check().map(|()| self.writer_unchecked())
     }
@@ -196,6 +201,7 @@ impl Store {
     }
 
     /// Returns this node's engine, under the same condition as [`writer`](Self::writer).
+    #[cfg_attr(feature = "simulation", track_caller)]
     pub(crate) fn engine(&self) -> Result<Cow<'_, engine::Engine>> {
         Ok(match self.writer()? {
             Cow::Borrowed(writer) => Cow::Borrowed(writer.engine()),
@@ -204,6 +210,7 @@ impl Store {
     }
 
     /// Returns the engine once it has every write that was acknowledged before the call.
+    #[cfg_attr(feature = "simulation", track_caller)]
     pub(crate) fn current(&self) -> Result<Cow<'_, engine::Engine>> {
         self.writer()?.catch_up()?;
         self.engine()
@@ -296,8 +303,11 @@ impl Store {
 
     /// Returns the latest value of a row. This is cheaper than taking a view.
     pub(crate) fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
+        let value = self.current()?.get(keyspace, key)?;
+        self.lifecycle.show_read();
+
         // The engine treats a dropped keyspace as empty, so only a miss needs the check.
-        match self.current()?.get(keyspace, key)? {
+        match value {
             None => self.check_keyspace(keyspace).map(|()| None),
             value => Ok(value),
         }
@@ -374,6 +384,7 @@ impl Store {
     /// Returns the name of a keyspace as the engine stores it, including the encoded `Layout`. This
     /// works on a closed store too.
     pub(crate) fn keyspace_name(&self, keyspace: KeyspaceId) -> Option<String> {
+        let _ = self.lifecycle.show_call();
         self.writer_unchecked().engine().keyspace_name(keyspace)
     }
 
@@ -391,7 +402,9 @@ impl Store {
     }
 
     /// Returns the index of the last applied entry. This works on a closed store too.
+    #[cfg_attr(feature = "simulation", track_caller)]
     pub(crate) fn applied(&self) -> engine::Index {
+        let _ = self.lifecycle.show_call();
         self.writer_unchecked().engine().applied()
     }
 
@@ -621,23 +634,75 @@ pub(crate) fn is_of_node(disk: &dyn Disk, dir: &Path) -> Result<bool> {
 }
 
 /// Whether a store was closed, and whether this is still the process that opened it.
-#[derive(Debug)]
+///
+/// Every call of a handle [checks](Self::check) this, so it is also where a cluster test holds
+/// threads up. A check must therefore not be made under a lock that the replica needs.
 pub(crate) struct Lifecycle {
     /// The value of `fork::count` when the store was opened.
     forks: u64,
     is_closed: AtomicBool,
+    #[cfg(feature = "simulation")]
+    simulated_host: Option<Arc<dyn replicated_log::host::Host>>,
+}
+
+impl std::fmt::Debug for Lifecycle {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Lifecycle").field("is_closed", &self.is_closed).finish_non_exhaustive()
+    }
+}
+
+#[cfg(feature = "simulation")]
+impl Lifecycle {
+    /// Returns a lifecycle that shows each call to the host of `replica`, if that is simulated.
+    fn in_cluster_test(replica: &replicated_log::ReplicatedLog) -> Option<Arc<Self>> {
+        let host = Arc::clone(&replica.proposer().host);
+        host.real().is_none().then(|| Arc::new(Self { simulated_host: Some(host), ..Self::new() }))
+    }
+
+    /// The destructors of a process that has crashed still run, and must not be held up.
+    fn running_host(&self) -> Option<&dyn replicated_log::host::Host> {
+        self.simulated_host.as_deref().filter(|_| !self.is_closed.load(Ordering::Acquire))
+    }
 }
 
 impl Lifecycle {
     pub(crate) fn new() -> Self {
-        Self { forks: fork::count(), is_closed: AtomicBool::new(false) }
+        Self {
+            forks: fork::count(),
+            is_closed: AtomicBool::new(false),
+            #[cfg(feature = "simulation")]
+            simulated_host: None,
+        }
+    }
+
+    /// Lets a cluster test hold this thread up. It fails on a thread that the test does not
+    /// simulate, and the test then fails too, even if the caller cannot return the error.
+    #[inline]
+    #[cfg_attr(feature = "simulation", track_caller)]
+    fn show_call(&self) -> Result<()> {
+        #[cfg(feature = "simulation")]
+        if let Some(host) = self.running_host() {
+            return host.observe_call(std::panic::Location::caller());
+        }
+        Ok(())
+    }
+
+    /// Lets a cluster test hold this thread up once a read that may have waited has its data.
+    #[inline]
+    pub(crate) fn show_read(&self) {
+        #[cfg(feature = "simulation")]
+        if let Some(host) = self.running_host() {
+            host.observe_read();
+        }
     }
 
     pub(crate) fn is_forked(&self) -> bool {
         fork::count() != self.forks
     }
 
+    #[cfg_attr(feature = "simulation", track_caller)]
     pub(crate) fn check(&self) -> Result<()> {
+        self.show_call()?;
         if self.is_forked() {
             return Err(Error::Forked);
         }

@@ -45,7 +45,7 @@ pub use cases::Fault;
 #[doc(hidden)]
 pub use cases::{Failure, Stop, run};
 #[cfg(feature = "simulation")]
-pub use cluster::{Client, ClusterTest, Report, cluster_test};
+pub use cluster::{Client, ClusterTest, Process, Report, cluster_test};
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub use cluster::{Setup, Speculation};

@@ -1,7 +1,7 @@
 //! Tests that `testing::cluster_test` passes a correct program and fails faulty ones. The example
 //! `ledger` tests its handling of `Unknown`, and its replay.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::marker::PhantomData;
 use std::panic::{RefUnwindSafe, catch_unwind};
@@ -12,8 +12,10 @@ use std::time::{Duration, SystemTime};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use strandline::replicated::NodeOptions;
-use strandline::testing::{Client, ClusterTest, Report, cluster_test, crash_test};
-use strandline::{Db, Error, Keyspace, Machine, Result, Transaction};
+use strandline::testing::{Client, ClusterTest, Process, Report, cluster_test, crash_test};
+use strandline::{
+    Change, Db, Error, Keyspace, Machine, MemoryBudget, Position, Result, Transaction,
+};
 
 /// Gives each order the next number. It stores a random receipt, so it is not deterministic.
 struct OrderBook(Keyspace<u64, (u64, bool)>);
@@ -378,6 +380,7 @@ fn a_correct_lock_service_passes_an_upgrade_and_meets_each_fault_often() {
         report.partitions,
         report.pauses,
         report.stalls,
+        report.holdups,
         report.clock_jumps,
         report.upgrades,
         report.downgrades,
@@ -451,4 +454,222 @@ fn a_program_that_reads_the_real_clock_is_found() {
         async |client| client.machine().execute(&SystemTime::now()),
         |_, ()| Ok(()),
     );
+}
+
+/// Keeps the keys of the store in memory. It has no machine.
+struct Mirror {
+    db: Db,
+    keys: Mutex<BTreeSet<Vec<u8>>>,
+    has_gap: bool,
+}
+
+impl Mirror {
+    fn start(process: Process, has_gap: bool) -> Arc<Self> {
+        let mirror = Arc::new(Self { db: process.db().clone(), keys: Mutex::default(), has_gap });
+        let own = Arc::clone(&mirror);
+        process.clone().spawn(async move {
+            while own.follow().await.is_err() {
+                process.sleep(Duration::from_millis(10)).await;
+            }
+        });
+        mirror
+    }
+
+    async fn follow(&self) -> Result<()> {
+        let snapshot = self.db.snapshot_async().await;
+        let position = if self.has_gap { self.db.position() } else { snapshot.position() };
+        {
+            // The clients take this lock too, and a holdup must not make them block on it.
+            let mut keys = self.keys.lock().unwrap();
+            *keys = snapshot.iter(&self.db).keys().collect::<Result<_>>()?;
+        }
+
+        let mut feed = self.db.changes(position)?;
+        loop {
+            for change in feed.next_async().await?.changes {
+                if let Change::Put { key, .. } = change {
+                    self.keys.lock().unwrap().insert(key);
+                }
+            }
+        }
+    }
+
+    async fn add(&self, key: &[u8]) -> Result<()> {
+        let is_known = self.keys.lock().unwrap().contains(key);
+        if is_known { Ok(()) } else { self.db.put_async(key, "").await }
+    }
+}
+
+fn test_mirror(has_gap: bool) -> Report {
+    ClusterTest::service(
+        async move |process| Ok(Mirror::start(process, has_gap)),
+        async |client: &Client<Arc<Mirror>>| {
+            client.service().add(&client.random(u64::MAX).to_le_bytes()).await
+        },
+    )
+    .run_with_nodes(async |_, (), nodes| {
+        assert_eq!(nodes.len(), 3);
+        for mirror in nodes.values() {
+            let snapshot = mirror.db.snapshot_async().await;
+            let stored: BTreeSet<_> = snapshot.iter(&mirror.db).keys().collect::<Result<_>>()?;
+            assert!(*mirror.keys.lock().unwrap() == stored, "a mirror has missed a key");
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_gap_between_a_snapshot_and_its_feed_is_found() {
+    assert_found("a mirror has missed a key", || test_mirror(true));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_feed_from_the_position_of_its_snapshot_passes() {
+    let report = test_mirror(false);
+    assert!(report.holdups > 100 && report.replacements > 0, "{report}");
+}
+
+#[test]
+#[should_panic(expected = "a write has come between")]
+fn writes_happen_between_two_calls_that_do_not_wait() {
+    test_blocking(|client| {
+        assert_eq!(client.db().position(), client.db().position(), "a write has come between");
+        client.machine().execute(&1).map(drop)
+    });
+}
+
+#[test]
+#[should_panic(expected = "an older value has replaced a newer one")]
+fn a_thread_can_overtake_another_of_its_process_after_a_read() {
+    cluster_test(
+        OrderBook::open,
+        async |client: &Client<OrderBook, BTreeMap<u64, Position>>| {
+            let read = client.db().snapshot().position();
+            let earlier = client.notes(|latest| latest.insert(client.node(), read));
+            let is_newest = read == Position::START || earlier <= Some(read);
+            assert!(is_newest, "an older value has replaced a newer one");
+            client.machine().execute(&1).map(drop)
+        },
+        |_, _| Ok(()),
+    );
+}
+
+#[test]
+#[should_panic(expected = "enough processes have crashed")]
+fn a_crash_destroys_the_memory_of_a_process() {
+    let starts = Arc::new(AtomicU64::new(0));
+    let start = async move |process: Process| {
+        starts.fetch_add(1, Ordering::Relaxed);
+        Ok((Arc::clone(&starts), process))
+    };
+
+    let test = ClusterTest::service(start, async |client| client.db().put("key", ""));
+    test.run_with_nodes(async |_, (), nodes| {
+        for (node, (starts, process)) in nodes {
+            assert_eq!(process.node(), *node);
+            assert_eq!(Arc::strong_count(starts), 1 + nodes.len(), "a memory has survived");
+            assert!(starts.load(Ordering::Relaxed) < 10, "enough processes have crashed");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+#[should_panic(expected = "the second start has succeeded")]
+fn a_failed_start_ends_its_tasks() {
+    let start = async |process: Process| {
+        let registered = process.db().register(Echo::<(), ()>(PhantomData));
+        let handle = registered.expect("the task of the failed start has dropped its handle");
+        let own = process.clone();
+        process.spawn(async move {
+            own.sleep(Duration::MAX).await;
+            drop(handle);
+        });
+
+        assert!(process.db().get("has started")?.is_none(), "the second start has succeeded");
+        process.db().put("has started", "")?;
+        Err::<(), _>(Error::Conflict)
+    };
+    ClusterTest::service(start, async |_| Ok(())).run(|_, ()| Ok(()));
+}
+
+/// Fails at the end of the first seed, with the outcome of reading the feed from its start.
+fn read_whole_feed(options: strandline::Options) -> Report {
+    let write = async |client: &Client<()>| client.db().put("key", [7; 4000]);
+    ClusterTest::service(async |_| Ok(()), write).options(options).run(|db, ()| {
+        db.changes(Position::START)?.try_next()?;
+        panic!("the feed is complete");
+    })
+}
+
+#[test]
+fn the_stores_get_the_options() {
+    assert_found("ChangesTrimmed", || read_whole_feed(Db::options()));
+    assert_found("the feed is complete", || {
+        let budget = MemoryBudget::new(16 << 20);
+        read_whole_feed(Db::options().retain_commits(100_000).memory_budget(budget))
+    });
+}
+
+#[test]
+#[should_panic(expected = "cannot open its stores with these options")]
+fn options_that_a_node_would_refuse_are_refused() {
+    read_whole_feed(Db::options().read_only(true));
+}
+
+#[test]
+#[should_panic(expected = "cannot decode the reply")]
+fn the_upgrade_of_a_service_is_checked_too() {
+    type Handle<R> = strandline::MachineHandle<Echo<(), R>>;
+    ClusterTest::service(
+        async |process| process.db().register(Echo(PhantomData)),
+        async |client: &Client<Handle<u64>>| client.service().execute(&()).map(drop),
+    )
+    .upgrade_service(
+        async |process| process.db().register(Echo(PhantomData)),
+        async |client: &Client<Handle<String>>| client.service().execute(&()).map(drop),
+    )
+    .run(|_, ()| Ok(()));
+}
+
+#[test]
+#[should_panic(expected = "a thread that the cluster test does not simulate")]
+fn a_call_from_another_thread_fails_the_test_even_if_its_error_is_ignored() {
+    test_blocking(|client| {
+        let db = client.db().clone();
+        std::thread::spawn(move || drop(db.put("key", ""))).join().unwrap();
+        Ok(())
+    });
+}
+
+#[test]
+#[should_panic(expected = "timers and sockets are not simulated")]
+fn a_timer_of_tokio_fails_the_test_with_advice() {
+    let sleep = async |_: &Client<()>| {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        Ok::<_, Error>(())
+    };
+    ClusterTest::service(async |_| Ok(()), sleep).run(|_, ()| Ok(()));
+}
+
+#[test]
+#[should_panic(expected = "a cluster test opens the store itself")]
+fn a_service_cannot_open_a_node_of_its_own() {
+    test_blocking(|_| {
+        let node = NodeOptions::new("127.0.0.1:1", "127.0.0.1:1").init(true);
+        Db::options().replicated(node).open("store").unwrap();
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+#[should_panic(expected = "a lock whose holder waits")]
+fn a_lock_that_is_held_during_a_write_fails_the_test() {
+    let write = async |client: &Client<Mutex<()>>| {
+        let _guard = client.service().lock();
+        client.db().put("key", "")
+    };
+    ClusterTest::service(async |_| Ok(Mutex::new(())), write).run(|_, ()| Ok(()));
 }

@@ -15,10 +15,11 @@ use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::panic::resume_unwind;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -31,6 +32,10 @@ use crate::world::time::Time;
 /// A thread that runs for this long in real time is assumed to wait for something outside the
 /// simulation.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
+
+/// The same is assumed of a thread that Linux shows as sleeping in this many samples in a row, one
+/// a second. A thread that only lacks processor time is not shown as sleeping.
+const ASLEEP_SAMPLES_MAX: u32 = 5;
 
 thread_local! {
     static CURRENT: RefCell<Option<Scheduler>> = const { RefCell::new(None) };
@@ -79,6 +84,17 @@ impl Scheduler {
     /// Returns the scheduler of a simulated thread, or of an event loop that has entered it.
     pub fn current() -> Option<Self> {
         CURRENT.try_with(|current| current.borrow().clone()).ok().flatten()
+    }
+
+    /// Returns whether this is a simulated thread, which may [block](Self::block_on).
+    pub fn can_block() -> bool {
+        Self::current().is_some() && LINK.try_with(|link| link.get().is_some()) == Ok(true)
+    }
+
+    /// Returns whether this thread is neither an event loop nor a simulated thread. One that is
+    /// running the destructors of its thread-local values still counts as simulated.
+    pub fn is_outside() -> bool {
+        Self::current().is_none() && LINK.try_with(|link| link.get().is_none()) == Ok(true)
     }
 
     /// Makes this the current scheduler.
@@ -180,7 +196,12 @@ impl Scheduler {
         let (resume, resumed) = sync_channel(1);
         let (block, blocked) = sync_channel(1);
         let scheduler = self.clone();
+        let proc_dir = Arc::new(OnceLock::new());
+        let own_dir = Arc::clone(&proc_dir);
         let handle = std::thread::spawn(move || {
+            if let Ok(dir) = std::fs::read_link("/proc/thread-self") {
+                own_dir.get_or_init(|| Path::new("/proc").join(dir));
+            }
             let _entered = scheduler.enter();
             let wait = |link: &OnceCell<Link>| {
                 link.get_or_init(|| Link { resume: resumed, blocked: block }).resume.recv()
@@ -191,7 +212,7 @@ impl Scheduler {
         });
 
         let woken = Arc::new(Woken(AtomicBool::new(true)));
-        Thread { running: Some((resume, handle)), blocked, woken }
+        Thread { running: Some((resume, handle)), blocked, woken, proc_dir }
     }
 }
 
@@ -214,9 +235,16 @@ pub struct Thread {
     running: Option<(SyncSender<()>, JoinHandle<()>)>,
     blocked: Receiver<Arc<Woken>>,
     woken: Arc<Woken>,
+    /// The thread's directory in `/proc`, if the system has one.
+    proc_dir: Arc<OnceLock<PathBuf>>,
 }
 
 impl Thread {
+    /// Returns whether the thread has returned, has panicked or is stuck.
+    pub fn has_ended(&self) -> bool {
+        self.running.is_none()
+    }
+
     /// Returns whether the thread can continue.
     pub fn is_woken(&self) -> bool {
         self.running.is_some() && self.woken.0.load(Ordering::Relaxed)
@@ -244,8 +272,9 @@ impl Thread {
             }
             Err(RecvTimeoutError::Disconnected) => handle.join(),
             Err(RecvTimeoutError::Timeout) => Err(Box::new(
-                "it has run for a minute, so it loops, or it waits for a lock, a thread or an async \
-                 runtime that is not simulated",
+                "a thread is stuck: it loops without waiting, or it blocks on something that is \
+                 not simulated, such as another thread, a socket, the `block_on` of an async \
+                 runtime, or a lock whose holder waits for the store or sleeps",
             )),
         }
     }
@@ -253,13 +282,24 @@ impl Thread {
     /// Waits for the thread to block, a second at a time. If the whole process is suspended or gets
     /// no processor time, that counts as only one of those seconds.
     fn await_blocked(&self) -> Result<Arc<Woken>, RecvTimeoutError> {
+        let mut asleep_samples = 0;
         for _ in 0..STUCK_AFTER.as_secs() {
             let result = self.blocked.recv_timeout(Duration::from_secs(1));
             if !matches!(result, Err(RecvTimeoutError::Timeout)) {
                 return result;
             }
+
+            asleep_samples = if self.is_asleep() { asleep_samples + 1 } else { 0 };
+            if asleep_samples == ASLEEP_SAMPLES_MAX {
+                break;
+            }
         }
         Err(RecvTimeoutError::Timeout)
+    }
+
+    fn is_asleep(&self) -> bool {
+        let read = |dir: &PathBuf| std::fs::read_to_string(dir.join("status")).ok();
+        self.proc_dir.get().and_then(read).is_some_and(|status| status.contains("State:\tS"))
     }
 }
 

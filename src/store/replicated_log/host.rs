@@ -32,10 +32,7 @@ pub(crate) trait Host: Send + Sync {
     fn cluster_version(&self) -> Option<ClusterVersion>;
     /// Returns the most bytes of this process's writes that may be in flight.
     fn window_size(&self) -> usize {
-        let budget = self.engine().memory_budget();
-        budget.map_or(WINDOW_SIZE_MAX, |budget| {
-            budget.buffer_share().clamp(WINDOW_SIZE_MIN, WINDOW_SIZE_MAX)
-        })
+        window_size_for(self.engine())
     }
 
     /// Proposes `entries`, and reports the outcome to `waiter`. They are either the opening of a
@@ -80,6 +77,22 @@ pub(crate) trait Host: Send + Sync {
     /// Shows a cluster test that the writes with these sequence numbers have filled the window.
     fn observe_full_window(&self, _sequences: Range<u64>) {}
 
+    /// Shows a cluster test that a call has reached this place in the library. The test may hold
+    /// the thread up, or refuse a thread that it does not simulate.
+    #[cfg(feature = "simulation")]
+    fn observe_call(&self, _place: &'static std::panic::Location<'static>) -> Result<()> {
+        Ok(())
+    }
+
+    /// Shows a cluster test that a read which may have waited has its data. The test may hold the
+    /// thread up.
+    #[cfg(feature = "simulation")]
+    fn observe_read(&self) {}
+
+    /// Shows a cluster test that a machine was registered, and which replies it can decode.
+    #[cfg(feature = "simulation")]
+    fn observe_machine(&self, _check_reply: CheckReply) {}
+
     /// Shows a cluster test a run of a command: the detail of its reply, and the proof of its reads.
     #[cfg(feature = "simulation")]
     fn observe_run(&self, _command: &[u8], _detail: Vec<u8>, _proof: Vec<u8>) {}
@@ -94,6 +107,17 @@ pub(crate) trait Host: Send + Sync {
     fn discards_run(&self) -> bool {
         false
     }
+}
+
+/// Returns the reason why a machine cannot decode a reply.
+#[cfg(feature = "simulation")]
+pub(crate) type CheckReply = fn(&[u8]) -> Option<String>;
+
+/// Returns the size of the window that the memory budget of `engine` allows.
+pub(crate) fn window_size_for(engine: &engine::Engine) -> usize {
+    engine.memory_budget().map_or(WINDOW_SIZE_MAX, |budget| {
+        budget.buffer_share().clamp(WINDOW_SIZE_MIN, WINDOW_SIZE_MAX)
+    })
 }
 
 pub(crate) struct RealHost {

@@ -15,11 +15,9 @@
 //! the use of the real clock, and versions that cannot read each other's data.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use serde::de::DeserializeOwned;
 use strandline_engine as engine;
 use strandline_engine::{
     Changes, ENTRY_HEADER_LEN, Entry, EntryHeader, GrowthCheck, Index, KeyspaceId, Read,
@@ -32,40 +30,22 @@ use strandline_simulation::world::violation::{CheckResult, Checker, Violation, e
 use super::history::History;
 use super::program::{CLIENTS_PER_NODE, Run};
 use super::report::Report;
+use super::types::Types;
 use crate::store::replicated_log::format::{
     Body, OPEN_ORDERED_SESSION, OPEN_SESSION, Outcome, Reply, body_of, decode_failure,
 };
 use crate::store::replicated_log::handler::RequestHandler;
+use crate::store::replicated_log::host::CheckReply;
 use crate::store::replicated_log::proof::Proof;
 use crate::store::write::command::Failure;
 use crate::store::write::lock;
-use crate::{CommandError, Error, Machine, Result};
-
-/// The history shows this many characters of a command or a reply.
-const SHOWN_LEN_MAX: usize = 200;
+use crate::{CommandError, Error, Result};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ProcessId {
     pub node: u64,
     /// Counts the starts of the node.
     pub lifetime: u64,
-}
-
-/// Decodes and shows the values of one version of the machine.
-#[derive(Clone, Copy)]
-pub(super) struct Types {
-    command: Show,
-    reply: Show,
-    error: Show,
-}
-
-/// Returns the text of an encoded value, or the reason why it cannot be decoded.
-type Show = fn(&[u8]) -> Result<String, String>;
-
-impl Types {
-    pub(super) fn of<M: Machine<Command: Debug, Reply: Debug>>() -> Self {
-        Self { command: show::<M::Command>, reply: show::<M::Reply>, error: show::<M::Error> }
-    }
 }
 
 /// A write or a command that has been proposed.
@@ -94,6 +74,8 @@ pub(super) struct Audit {
     /// program. Any state that they restore later is a Raft snapshot.
     started: BTreeMap<ProcessId, (usize, Types)>,
     ended: BTreeSet<ProcessId>,
+    /// The processes that have registered a machine.
+    machines: BTreeMap<ProcessId, CheckReply>,
     /// The processes whose session has the format of the previous cluster version.
     not_upgraded: BTreeSet<ProcessId>,
     /// The writes that have taken effect, whose callers have died without an outcome, and which the
@@ -115,17 +97,6 @@ pub(super) struct Audit {
     /// because they follow an `Unknown`.
     follow_ups: BTreeMap<ProcessId, usize>,
     violation: Option<Violation>,
-}
-
-fn show<T: DeserializeOwned + Debug>(bytes: &[u8]) -> Result<String, String> {
-    match crate::keys::typed::value::decode::<T>(bytes) {
-        Ok(value) => Ok(format!("{value:?}").chars().take(SHOWN_LEN_MAX).collect()),
-        Err(error) => Err(format!("<{error}>")),
-    }
-}
-
-fn shown(show: Show, bytes: &[u8]) -> String {
-    show(bytes).unwrap_or_else(|reason| reason)
 }
 
 /// Returns whether `bytes` have a MessagePack integer that is the real time or a deadline soon
@@ -164,7 +135,7 @@ fn check_clock(name: &str, bytes: &[u8]) -> CheckResult {
         !has_real_time(bytes),
         Determinism,
         "{name}, its reply or its writes contain the real time, which the test cannot disturb or \
-         replay; use `Transaction::now` in a command, and `Client::now` elsewhere"
+         replay; use `Transaction::now` in a command, and `Process::now` elsewhere"
     );
     Ok(())
 }
@@ -181,6 +152,7 @@ impl Audit {
             report: Report::default(),
             started: BTreeMap::new(),
             ended: BTreeSet::new(),
+            machines: BTreeMap::new(),
             not_upgraded: BTreeSet::new(),
             orphans: Vec::new(),
             runs_due: BTreeMap::new(),
@@ -215,6 +187,10 @@ impl Audit {
 
     pub(super) fn record_start(&mut self, process: ProcessId, version: usize, types: Types) {
         self.started.insert(process, (version, types));
+    }
+
+    pub(super) fn record_machine(&mut self, process: ProcessId, check_reply: CheckReply) {
+        self.machines.insert(process, check_reply);
     }
 
     pub(super) fn record_end(&mut self, process: ProcessId) {
@@ -277,7 +253,7 @@ impl Audit {
             let (name, command) = match body {
                 Body::Command { bytes, .. } => {
                     *self.runs_due.entry(bytes.to_vec()).or_default() += 1;
-                    (shown(self.types(process).command, bytes), Some(bytes.to_vec()))
+                    ((self.types(process).command)(bytes), Some(bytes.to_vec()))
                 }
                 Body::Write { proof: [], .. } => (format!("write {id}"), None),
                 Body::Write { .. } => (format!("transaction {id}"), None),
@@ -356,7 +332,7 @@ impl Audit {
     fn check_reply(&self, write: &Proposed, outcome: &Result<Reply>) -> CheckResult {
         if let (Some(_), Ok(Reply { outcome: Outcome::Done, detail, .. })) =
             (&write.command, outcome)
-            && let Err(reason) = (self.types(write.process).reply)(detail)
+            && let Some(reason) = self.machines[&write.process](detail)
         {
             let Proposed { name, process: ProcessId { node, .. }, .. } = write;
             let reason = format!("node {node} cannot decode the reply to {name}: {reason}");
@@ -368,10 +344,10 @@ impl Audit {
     fn describe(&self, write: &Proposed, outcome: &Result<Reply>) -> String {
         match outcome {
             Ok(Reply { outcome: Outcome::Done, detail, .. }) if write.command.is_some() => {
-                shown(self.types(write.process).reply, detail)
+                (self.types(write.process).reply)(detail)
             }
             Ok(Reply { outcome: Outcome::Failed, detail, .. }) => match decode_failure(detail) {
-                Failure::OfProgram(error) => shown(self.types(write.process).error, &error),
+                Failure::OfProgram(error) => (self.types(write.process).error)(&error),
                 Failure::OfStore(error) => error.to_string(),
             },
             Ok(reply) => format!("{:?}", reply.outcome),

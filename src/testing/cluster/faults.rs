@@ -9,6 +9,7 @@
 //! | `Kills`, `PowerCuts`, `Blackouts`, `Partitions` | crashes and partitions |
 //! | `LostReplies` | a proposal is held up on its way to the replica, or its outcome is lost |
 //! | `Pauses` | a process stops for a while, or one thread does, as between a read and a write |
+//! | `Pauses` | also, `holdups` stops a thread inside a call of the store |
 //! | `ClockJumps` | one wall clock jumps, and later it is corrected, or the others follow it |
 //! | `Transfers` | the leader hands over, and may get the leadership back at once |
 //! | `StaleLeader` | ambushes; a deposed leader's program learns of it late; `host` discards runs |
@@ -300,8 +301,8 @@ fn is_refused(world: &mut World, is_task: bool) -> bool {
 
 /// Returns the delay of a write whose thread stalls after the read on which it may rest.
 ///
-/// A thread does not wait between the two, so its proposal is held up in its place. The later
-/// writes of its node wait behind that, while reads and the other nodes go on.
+/// The thread has already made its proposal, so that is held up in its place. The later writes of
+/// its node wait behind that, while reads and the other nodes go on.
 fn stall_after_read(world: &mut World, id: ReplicaId) -> u64 {
     let duration = between(world, 20, 200);
     let end = world.queue.now().after(duration);

@@ -10,12 +10,14 @@ use strandline_simulation::world::time::{MILLISECOND, Time};
 const SUMMARY_LEN: usize = 25;
 const LAST_LEN: usize = 3;
 
+#[derive(Clone)]
 pub(super) struct History {
     scheduler: Scheduler,
     is_printed: bool,
     lines: Vec<Line>,
 }
 
+#[derive(Clone)]
 struct Line {
     time: Time,
     text: String,
@@ -44,6 +46,13 @@ impl History {
             println!("{line}");
         }
         self.lines.push(line);
+    }
+
+    /// Prints all events, unless each was printed when it happened.
+    pub(super) fn print(&self) {
+        for line in self.lines.iter().filter(|_| !self.is_printed) {
+            println!("{line}");
+        }
     }
 
     /// Returns the last faults and unusual outcomes.

@@ -10,6 +10,7 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::panic::Location;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -25,11 +26,11 @@ use strandline_simulation::world::swarm::{FaultClass, Swarm};
 use strandline_simulation::world::time::{Clock, MILLISECOND, Time};
 
 use super::audit::ProcessId;
+use super::holdups::Holdups;
 use super::program::Run;
 use crate::store::log::Wait;
 use crate::store::replicated_log::format::Reply;
-use crate::store::replicated_log::host::{Host, RealHost};
-use crate::store::replicated_log::window::WINDOW_SIZE_MAX;
+use crate::store::replicated_log::host::{CheckReply, Host, RealHost, window_size_for};
 use crate::store::write::lock;
 use crate::{Error, Leadership, Result};
 
@@ -68,6 +69,7 @@ pub(super) struct SimulatedHost {
     /// The end of the last stall of a write. Timeouts count from then.
     stalled_until: Mutex<Option<Time>>,
     run: Arc<Run>,
+    holdups: Holdups,
     discards_runs: bool,
     /// The recent states, oldest first, or `None` if snapshots are never stale.
     views: Option<Mutex<VecDeque<Arc<View>>>>,
@@ -115,6 +117,7 @@ impl SimulatedHost {
             clock: Mutex::new(clock),
             timeout,
             stalled_until: Mutex::default(),
+            holdups: Holdups::new(process, Arc::clone(&run), swarm),
             run,
             discards_runs: swarm.has(FaultClass::StaleLeader),
             views: swarm.has(FaultClass::StaleReads).then(Mutex::default),
@@ -129,6 +132,10 @@ impl SimulatedHost {
 
     pub(super) fn take_requests(&self) -> Vec<Request> {
         std::mem::take(&mut lock(&self.requests))
+    }
+
+    pub(super) fn holdups(&self) -> &Holdups {
+        &self.holdups
     }
 
     pub(super) fn take_filled_window(&self) -> bool {
@@ -228,7 +235,7 @@ impl Host for SimulatedHost {
     }
 
     fn window_size(&self) -> usize {
-        self.run.program.setup.window_size.unwrap_or(WINDOW_SIZE_MAX)
+        self.run.program.setup.window_size.unwrap_or_else(|| window_size_for(&self.db))
     }
 
     fn submit(&self, first: u64, mut entries: Vec<Vec<u8>>, waiter: Waiter) {
@@ -335,6 +342,18 @@ impl Host for SimulatedHost {
         stats.large_windows += u64::from(sequences.end - sequences.start >= LARGE_WINDOW_LEN);
         *lock(&self.full_window) = sequences;
         self.has_filled_window.store(true, Ordering::Relaxed);
+    }
+
+    fn observe_call(&self, place: &'static Location<'static>) -> Result<()> {
+        self.holdups.at_call(place)
+    }
+
+    fn observe_read(&self) {
+        self.holdups.after_read();
+    }
+
+    fn observe_machine(&self, check_reply: CheckReply) {
+        lock(&self.run.audit).record_machine(self.process, check_reply);
     }
 
     fn discards_run(&self) -> bool {

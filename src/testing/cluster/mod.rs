@@ -7,24 +7,35 @@
 //! | `faults` | what goes wrong, and when |
 //! | `operator` | upgrades the program, and replaces a node |
 //! | `program` | the threads of each process, which start the program and call its clients and tasks |
+//! | `process` | what the program gets from the test: its store, tasks, time and random numbers |
+//! | `holdups` | stops the program's threads inside the calls of the store |
 //! | `host` | connects a store to its simulated replica |
 //! | `audit` | compares what the callers are told with what the replicas apply |
 //! | `history`, `report` | the events that a failure prints, and their counts |
+//! | `types` | shows commands and replies in the history |
 //! | `speculation` | stale transactions for Strandline's own simulator |
 
 mod audit;
 mod faults;
 mod history;
+mod holdups;
 mod host;
 mod operator;
+mod process;
 mod program;
 mod report;
 mod scenario;
 mod speculation;
+mod types;
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::marker::PhantomData;
+use std::panic::resume_unwind;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::Duration;
 
 use strandline_engine::Read;
 use strandline_simulation::world::RunResult;
@@ -33,13 +44,14 @@ use strandline_simulation::world::swarm::{FaultClass, Swarm};
 use strandline_simulation::world::time::{MILLISECOND, SECOND};
 use strandline_simulation::world::violation::CheckResult;
 
-use self::program::{Program, Version};
+use self::program::{Check, Memory, Notes, Program, Version, finish};
 use self::scenario::{Simulated, simulate};
 use super::cases::{CLUSTER_CASE, REPLAY, replay_line};
 use super::catch;
-use crate::{Db, Machine};
+use crate::{Db, Machine, Options};
 
-pub use program::{Client, Setup};
+pub use process::{Client, Process};
+pub use program::Setup;
 pub use report::Report;
 pub use speculation::Speculation;
 
@@ -49,6 +61,10 @@ const SEEDS_DEFAULT: u64 = 20;
 
 /// The longest time for which the faults of a seed last. It determines how long a test takes.
 const FAULT_PHASE_MAX: u64 = 2600 * MILLISECOND;
+
+/// A seed that handles no event for this many seconds is stuck. This is longer than the limit for
+/// one of the program's threads, whose failure says more.
+const IDLE_SECONDS_MAX: u32 = 90;
 
 /// The faults of a cluster of three. A seed has those that are `On`, and chooses among the `Free`
 /// ones.
@@ -75,12 +91,13 @@ const OUTAGES: [FaultClass; 5] = {
 };
 
 /// Runs a [`Machine`] and its clients on three simulated nodes, through everything that a real
-/// cluster may do to them. Needs the feature `simulation`. [`ClusterTest`] adds background tasks
-/// and upgrades. The guide "Testing a state machine" says what to assert.
+/// cluster may do to them. Needs the feature `simulation`. [`ClusterTest`] runs a whole
+/// service, with its tasks, its options and its upgrades. The guide "Testing a state machine" says
+/// what to assert.
 ///
-/// Nodes crash, pause, are cut off and are replaced. Clocks jump, threads stall, commands run
-/// twice, stale snapshots are stale, and deposed leaders go on for a while. The test prints and
-/// returns a [`Report`] of how often each of these has happened.
+/// Nodes crash, pause, are cut off and are replaced. Clocks jump, threads are held up at any call
+/// of the store, commands run twice, stale snapshots are stale, and deposed leaders go on for a
+/// while. The test prints and returns a [`Report`] of how often each of these has happened.
 ///
 /// Each of 20 seeds, or of `STRANDLINE_SEEDS`, starts with empty disks and default notes `S`:
 ///
@@ -132,15 +149,17 @@ const OUTAGES: [FaultClass; 5] = {
 /// task has a thread, of which one runs at a time. Backups, ingestions and the administration of
 /// the [group](Db::group) return an error. Expired keys are hidden, but not deleted.
 ///
-/// Wait only for the store and for [`Client::sleep`], and hold no lock meanwhile. Other threads and
-/// async runtimes are not simulated. A call that is stuck on one fails the test within a minute.
+/// Wait only for the store, for the [`Process`], and for async channels and locks between its
+/// tasks. Hold no blocking lock meanwhile. Other threads and async runtimes are not simulated. A
+/// call of the store from such a thread fails the test. So does a call that blocks on one, after
+/// five seconds on Linux and after a minute elsewhere.
 ///
 /// # Panics
 ///
-/// If a check fails, or if any of the program's code panics. The message has a short history, and a
-/// command that sets `STRANDLINE_REPLAY` to run that seed first and print all its events. The run
-/// is the same if the program uses no other clock or random numbers than those of its [`Client`]
-/// and its transactions.
+/// If a check fails, or if any of the program's code panics. The test first prints all events of
+/// the seed. The message has the last faults, and a command that sets `STRANDLINE_REPLAY` to run
+/// that seed first. The run is the same if the program uses no other clock or random numbers than
+/// those of its [`Process`] and its transactions.
 #[track_caller]
 pub fn cluster_test<M, S, E>(
     open: impl Fn(&Db) -> Result<M, E> + Send + Sync + 'static,
@@ -155,8 +174,9 @@ where
     ClusterTest::new(open, client).run(check)
 }
 
-/// A [`cluster_test`] with background tasks or upgrades. `M` is the machine of the newest version
-/// so far, `S` the notes, and `E` the error of that version's functions.
+/// A [`cluster_test`] of a whole [service](Self::service), or with options, background tasks or
+/// upgrades. `M` is the service or the machine of the newest version so far, `S` the notes, and `E`
+/// the error of that version's functions.
 ///
 /// ```no_run
 /// use strandline::testing::{Client, ClusterTest};
@@ -188,6 +208,7 @@ where
 #[must_use = "the test does nothing until it is run"]
 pub struct ClusterTest<M, S, E> {
     versions: Vec<Version>,
+    options: Options,
     types: PhantomData<fn(M, S) -> E>,
 }
 
@@ -199,7 +220,7 @@ impl<M, S, E> Debug for ClusterTest<M, S, E> {
 
 impl<M, S, E> ClusterTest<M, S, E>
 where
-    M: Machine<Command: Debug, Reply: Debug>,
+    M: Send + Sync + 'static,
     S: Default + Send + 'static,
     E: Debug,
 {
@@ -208,8 +229,82 @@ where
     pub fn new(
         open: impl Fn(&Db) -> Result<M, E> + Send + Sync + 'static,
         client: impl AsyncFn(&Client<M, S>) -> Result<(), E> + Send + Sync + 'static,
+    ) -> Self
+    where
+        M: Machine<Command: Debug, Reply: Debug>,
+    {
+        Self::of(vec![Version::of_machine(open, client)], Options::default())
+    }
+
+    /// Like [`new`](Self::new), for a program that starts itself as it does in production.
+    ///
+    /// Each node calls `start` whenever it starts. That opens the keyspaces of the
+    /// [store](Process::db), registers a machine if the program has one, and
+    /// [spawns](Process::spawn) the background tasks. Its result is the memory of the process: the
+    /// clients get it from [`Client::service`], and a crash destroys it. If `start` fails, its
+    /// tasks are killed and it is called again.
+    ///
+    /// ```no_run
+    /// use std::sync::atomic::{AtomicU64, Ordering};
+    /// use strandline::testing::{Client, ClusterTest};
+    /// use strandline::{Db, Keyspace, Result};
+    ///
+    /// /// The code that production runs too.
+    /// struct Guestbook {
+    ///     names: Keyspace<u64, ()>,
+    ///     signed_here: AtomicU64,
+    /// }
+    ///
+    /// impl Guestbook {
+    ///     fn start(db: &Db) -> Result<Self> {
+    ///         Ok(Self { names: db.typed_keyspace("names")?, signed_here: AtomicU64::new(0) })
+    ///     }
+    ///
+    ///     async fn sign(&self, guest: u64) -> Result<()> {
+    ///         self.names.put_async(guest, ()).await?;
+    ///         self.signed_here.fetch_add(1, Ordering::Relaxed);
+    ///         Ok(())
+    ///     }
+    /// }
+    ///
+    /// ClusterTest::service(
+    ///     async |process| Guestbook::start(process.db()),
+    ///     async |client: &Client<Guestbook>| client.service().sign(client.random(10)).await,
+    /// )
+    /// .options(Db::options().retain_commits(1000))
+    /// .run_with_nodes(async |_, (), nodes| {
+    ///     assert!(nodes.values().all(|book| book.signed_here.load(Ordering::Relaxed) > 0));
+    ///     Ok(())
+    /// });
+    /// ```
+    pub fn service(
+        start: impl AsyncFn(Process) -> Result<M, E> + Send + Sync + 'static,
+        client: impl AsyncFn(&Client<M, S>) -> Result<(), E> + Send + Sync + 'static,
     ) -> Self {
-        Self { versions: vec![Version::new(open, client)], types: PhantomData }
+        Self::of(vec![Version::of_service(start, client)], Options::default())
+    }
+
+    fn of(versions: Vec<Version>, options: Options) -> Self {
+        Self { versions, options, types: PhantomData }
+    }
+
+    /// Opens the stores of all nodes and versions with `options`. Pass them as they are before
+    /// [`Options::replicated`], because the test chooses the settings of the nodes.
+    ///
+    /// Each process gets a memory budget of its own, with the same limit. The test lowers the size
+    /// of memtables, so that a short run flushes them. It does all background work without pauses
+    /// or not at all, so options that set its rate have no effect. Without
+    /// [`retain_commits`](Options::retain_commits), it trims the log as early as it can.
+    ///
+    /// # Panics
+    ///
+    /// If a node would refuse the options.
+    #[track_caller]
+    pub fn options(self, options: Options) -> Self {
+        if let Err(error) = options.validate_for_replica() {
+            panic!("a cluster test cannot open its stores with these options: {error}");
+        }
+        Self { options, ..self }
     }
 
     /// Adds a task to the newest version so far, such as a scheduler that follows
@@ -235,8 +330,18 @@ where
         open: impl Fn(&Db) -> Result<N, F> + Send + Sync + 'static,
         client: impl AsyncFn(&Client<N, S>) -> Result<(), F> + Send + Sync + 'static,
     ) -> ClusterTest<N, S, F> {
-        self.versions.push(Version::new(open, client));
-        ClusterTest { versions: self.versions, types: PhantomData }
+        self.versions.push(Version::of_machine(open, client));
+        ClusterTest::of(self.versions, self.options)
+    }
+
+    /// Like [`upgrade`](Self::upgrade), with the arguments of [`service`](Self::service).
+    pub fn upgrade_service<N: Send + Sync + 'static, F: Debug>(
+        mut self,
+        start: impl AsyncFn(Process) -> Result<N, F> + Send + Sync + 'static,
+        client: impl AsyncFn(&Client<N, S>) -> Result<(), F> + Send + Sync + 'static,
+    ) -> ClusterTest<N, S, F> {
+        self.versions.push(Version::of_service(start, client));
+        ClusterTest::of(self.versions, self.options)
     }
 
     /// Runs all seeds. Each ends with a call of `check`, when all nodes have the newest version.
@@ -246,7 +351,24 @@ where
     /// Like [`cluster_test`].
     #[track_caller]
     pub fn run(self, check: impl Fn(&Db, &S) -> Result<(), E> + Send + Sync + 'static) -> Report {
-        run_seeds(&self.into_program(check, |_| Ok(()), Setup::default()))
+        self.run_with_nodes(async move |db, notes, _| check(db, notes))
+    }
+
+    /// Like [`run`](Self::run), but `check` is async, and also gets the id and the
+    /// [service](Client::service) of each node that runs. A node that has left is not among them.
+    ///
+    /// The check may call the services. Their tasks have been killed by then, so that the store no
+    /// longer changes. [`service`](Self::service) has an example.
+    ///
+    /// # Panics
+    ///
+    /// Like [`cluster_test`].
+    #[track_caller]
+    pub fn run_with_nodes(
+        self,
+        check: impl AsyncFn(&Db, &S, &BTreeMap<u64, &M>) -> Result<(), E> + Send + Sync + 'static,
+    ) -> Report {
+        run_seeds(&Arc::new(self.into_program(check)))
     }
 
     /// Runs one seed for Strandline's own simulator. `check_replica` gets the state after each
@@ -260,24 +382,34 @@ where
         swarm: &Swarm,
         is_printed: bool,
     ) -> RunResult {
-        simulate(self.into_program(check, check_replica, setup), swarm, is_printed).result
+        let program = self.into_program(async move |db, notes, _| check(db, notes));
+        let program = Program { check_replica, setup, has_holdups: false, ..program };
+        simulate(Arc::new(program), swarm, is_printed).result
     }
 
     fn into_program(
         self,
-        check: impl Fn(&Db, &S) -> Result<(), E> + Send + Sync + 'static,
-        check_replica: fn(&dyn Read) -> CheckResult,
-        setup: Setup,
-    ) -> Arc<Program> {
-        Arc::new(Program {
+        check: impl AsyncFn(&Db, &S, &BTreeMap<u64, &M>) -> Result<(), E> + Send + Sync + 'static,
+    ) -> Program {
+        let check: Check = Box::new(move |db, notes: &Notes, nodes: &BTreeMap<u64, Memory>| {
+            let notes = notes.downcast_ref().expect("the notes have this type");
+            let services = nodes.iter().map(|(id, memory)| {
+                (*id, memory.service.downcast_ref().expect("all nodes have the newest version"))
+            });
+            let services = services.collect();
+            catch(|| finish(check(db, notes, &services)))
+        });
+
+        Program {
             versions: self.versions,
             new_notes: || Box::new(S::default()),
-            check: Box::new(move |db, notes| {
-                catch(|| check(db, notes.downcast_ref().expect("the notes have this type")))
-            }),
-            check_replica,
-            setup,
-        })
+            check,
+            check_replica: |_| Ok(()),
+            options: self.options,
+            setup: Setup::default(),
+            has_holdups: true,
+            events: AtomicU64::new(0),
+        }
     }
 }
 
@@ -297,19 +429,51 @@ fn run_seeds(program: &Arc<Program>) -> Report {
             swarm = swarm.without(&OUTAGES.into());
         }
 
-        let Simulated { result, report, history } =
-            simulate(Arc::clone(program), &swarm, is_replayed);
+        let Some(Simulated { result, report, history }) = supervise(program, swarm, is_replayed)
+        else {
+            panic!(
+                "the cluster test is stuck in seed {seed}: `apply` or a destructor loops, or waits \
+                 for something, such as a lock that a client or a task holds in a call of the store"
+            );
+        };
         total.add(&report);
         if let Some(violation) = result.violation {
             let reason = violation.reason;
             let replay = replay_line(&format!("{CLUSTER_CASE}{seed}"));
             println!("{total}");
-            panic!("the cluster test failed with seed {seed}: {reason}\n{history}\n{replay}");
+            history.print();
+            panic!(
+                "the cluster test failed with seed {seed}: {reason}\n{}\nthe test has printed all \
+                 events of this seed above, on its standard output\n{replay}",
+                history.summary()
+            );
         }
     }
 
     println!("{total}");
     total
+}
+
+/// Runs one seed on another thread, and returns `None` if that is stuck. The event loop notices a
+/// stuck client or task, but it runs the program's commands and some of its destructors itself.
+fn supervise(program: &Arc<Program>, swarm: Swarm, is_printed: bool) -> Option<Simulated> {
+    let (running, ended) = sync_channel::<()>(0);
+    let own = Arc::clone(program);
+    let thread = std::thread::spawn(move || {
+        let _running = running;
+        simulate(own, &swarm, is_printed)
+    });
+
+    let mut events = 0;
+    let mut idle_seconds = 0;
+    while ended.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
+        let earlier = std::mem::replace(&mut events, program.events.load(Ordering::Relaxed));
+        idle_seconds = if events == earlier { idle_seconds + 1 } else { 0 };
+        if idle_seconds == IDLE_SECONDS_MAX {
+            return None;
+        }
+    }
+    Some(thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
 }
 
 /// Returns the number after `prefix` in an environment variable.

@@ -1,30 +1,32 @@
 //! The program under a cluster test, and the threads that run it in each simulated process.
 //!
-//! `scenario` calls `serve` whenever a node starts. That registers the program's machine, and gives
-//! each client and each task a thread. The clients are called until each has succeeded after the
-//! end of the faults. Each run simulates one seed.
+//! `scenario` calls `serve` whenever a node starts. That starts the program's service or registers
+//! its machine, and gives each client and each task a thread. The clients are called until each has
+//! succeeded after the end of the faults. Each run simulates one seed.
 //!
 //! The versions of a program have different types, so a `Program` hides all types behind `Any`.
 
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::marker::PhantomData;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use strandline_engine::Read;
 use strandline_simulation::scheduler::{Scheduler, Thread};
 use strandline_simulation::world::time::{MILLISECOND, Time};
 use strandline_simulation::world::violation::{CheckResult, Checker, Violation};
 
-use super::audit::{Audit, Types};
+use super::audit::Audit;
 use super::host::SimulatedHost;
+use super::process::{Client, Process};
+use super::types::Types;
 use crate::store::replicated_log::host::Host;
 use crate::store::write::lock;
-use crate::store::write::waiting::sleep;
+use crate::store::write::waiting::{block_on, sleep};
 use crate::testing::Stop;
-use crate::{Db, Machine, MachineHandle};
+use crate::{Db, Machine, MachineHandle, Options};
 
 pub(super) const CLIENTS_PER_NODE: usize = 2;
 
@@ -38,18 +40,24 @@ const OPEN_PAUSE: Duration = Duration::from_millis(10);
 /// A single failure can be a conflict with another node.
 const UNEXPLAINED_OPENS_MAX: u32 = 10;
 
-/// The `MachineHandle` of a process.
-type Handle = Arc<dyn Any + Send + Sync>;
+/// The state that the start of a process has built, and that its crash destroys.
+#[derive(Clone)]
+pub(super) struct Memory {
+    pub service: Arc<dyn Any + Send + Sync>,
+    /// The `MachineHandle`, if the service is a machine that the test has registered.
+    machine: Option<Arc<dyn Any + Send + Sync>>,
+}
 
 pub(super) type Notes = Box<dyn Any + Send>;
 
-/// Registers the machine.
-type Open = Box<dyn Fn(&Db) -> Result<Handle, String> + Send + Sync>;
+type Start = Box<dyn Fn(&Instance) -> Result<Memory, String> + Send + Sync>;
 
 /// Calls a client or a task, and blocks until it returns.
-type Routine = Box<dyn Fn(&Instance, &Handle) -> Result<(), String> + Send + Sync>;
+type Routine = Box<dyn Fn(&Instance, &Memory) -> Result<(), String> + Send + Sync>;
 
-type Check = Box<dyn Fn(&Db, &Notes) -> Result<(), Stop> + Send + Sync>;
+/// Gets the memory of each running node, by its id.
+pub(super) type Check =
+    Box<dyn Fn(&Db, &Notes, &BTreeMap<u64, Memory>) -> Result<(), Stop> + Send + Sync>;
 
 /// The code of the nodes. [`cluster_test`](super::cluster_test) explains the parts.
 pub(super) struct Program {
@@ -59,7 +67,13 @@ pub(super) struct Program {
     pub check: Check,
     /// Checks the state after each write, on each replica.
     pub check_replica: fn(&dyn Read) -> CheckResult,
+    pub options: Options,
     pub setup: Setup,
+    /// Whether threads are held up inside the calls of the store. Strandline's own simulator tests
+    /// the replicas, which gain nothing from a slower program.
+    pub has_holdups: bool,
+    /// Counts the events of all seeds, so that another thread can tell that the test goes on.
+    pub events: AtomicU64,
 }
 
 /// The circumstances of a run that only Strandline's own simulator varies.
@@ -74,111 +88,63 @@ pub struct Setup {
 
 /// One build of the program.
 pub(super) struct Version {
-    open: Open,
+    start: Start,
     client: Routine,
     tasks: Vec<Routine>,
     pub types: Types,
 }
 
 impl Version {
-    pub(super) fn new<M: Machine<Command: Debug, Reply: Debug>, S, E: Debug>(
+    pub(super) fn of_machine<M: Machine<Command: Debug, Reply: Debug>, S, E: Debug>(
         open: impl Fn(&Db) -> Result<M, E> + Send + Sync + 'static,
         client: impl AsyncFn(&Client<M, S>) -> Result<(), E> + Send + Sync + 'static,
     ) -> Self {
-        let open: Open = Box::new(move |db| {
-            let machine = open(db).map_err(|error| format!("{error:?}"))?;
-            Ok(Arc::new(db.register(machine).expect("only the test registers a machine")))
+        let start: Start = Box::new(move |Instance { db, .. }| {
+            let machine = Arc::new(open(db).map_err(|error| format!("{error:?}"))?);
+            let handle = db.register_shared(Arc::clone(&machine));
+            let handle =
+                handle.expect("use `ClusterTest::service` if your code registers a machine");
+            Ok(Memory { service: machine, machine: Some(Arc::new(handle)) })
         });
-        Self { open, client: routine(client), tasks: Vec::new(), types: Types::of::<M>() }
+        Self { start, client: routine(client), tasks: Vec::new(), types: Types::of::<M>() }
     }
 
-    pub(super) fn add_task<M: Machine, S, E: Debug>(
+    pub(super) fn of_service<M: Send + Sync + 'static, S, E: Debug>(
+        start: impl AsyncFn(Process) -> Result<M, E> + Send + Sync + 'static,
+        client: impl AsyncFn(&Client<M, S>) -> Result<(), E> + Send + Sync + 'static,
+    ) -> Self {
+        let start: Start = Box::new(move |instance| {
+            let service = finish(start(Process::of(instance.clone())));
+            let service = Arc::new(service.map_err(|error| format!("{error:?}"))?);
+            Ok(Memory { service, machine: None })
+        });
+        Self { start, client: routine(client), tasks: Vec::new(), types: Types::UNKNOWN }
+    }
+
+    pub(super) fn add_task<M: Send + Sync + 'static, S, E: Debug>(
         &mut self,
         task: impl AsyncFn(&Client<M, S>) -> Result<(), E> + Send + Sync + 'static,
     ) {
         self.tasks.push(routine(task));
     }
-
-    pub(super) fn has_tasks(&self) -> bool {
-        !self.tasks.is_empty()
-    }
 }
 
-fn routine<M: Machine, S, E: Debug>(
+fn routine<M: Send + Sync + 'static, S, E: Debug>(
     body: impl AsyncFn(&Client<M, S>) -> Result<(), E> + Send + Sync + 'static,
 ) -> Routine {
-    Box::new(move |instance, handle| {
-        let machine: &MachineHandle<M> = handle.downcast_ref().expect("its version has opened it");
-        let client =
-            Client { instance: instance.clone(), machine: machine.clone(), notes: PhantomData };
+    Box::new(move |instance, memory| {
+        let service = Arc::clone(&memory.service).downcast().expect("its version has started it");
+        let machine = memory.machine.as_deref();
+        let machine = machine.and_then(|handle| handle.downcast_ref::<MachineHandle<M>>()).cloned();
 
-        let ended = instance.run.scheduler.block_on(Duration::MAX, body(&client));
-        ended.expect("the wait has no limit").map_err(|error| format!("{error:?}"))
+        let client = Client::new(Process::of(instance.clone()), service, machine);
+        finish(body(&client)).map_err(|error| format!("{error:?}"))
     })
 }
 
-/// The access of a client or a task to its node in a [`cluster_test`](super::cluster_test), which
-/// has an example.
-pub struct Client<M, S = ()> {
-    instance: Instance,
-    machine: MachineHandle<M>,
-    notes: PhantomData<fn(S) -> S>,
-}
-
-impl<M, S> Debug for Client<M, S> {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Client").field("node", &self.node()).finish_non_exhaustive()
-    }
-}
-
-impl<M, S> Client<M, S> {
-    /// Returns the id of the node: 1 to 3, or 4 for a node that has joined later.
-    pub fn node(&self) -> u64 {
-        self.instance.host.id().0
-    }
-
-    /// Returns the node's store.
-    pub fn db(&self) -> &Db {
-        &self.instance.db
-    }
-
-    /// Returns the machine that is registered on the node.
-    pub fn machine(&self) -> &MachineHandle<M> {
-        &self.machine
-    }
-
-    /// Returns a number in `0..bound` that the seed determines.
-    ///
-    /// # Panics
-    ///
-    /// If `bound` is 0.
-    pub fn random(&self, bound: u64) -> u64 {
-        self.instance.run.scheduler.random(bound)
-    }
-
-    /// Reads the node's wall clock, in place of [`SystemTime::now`]. It jumps forward and back by
-    /// up to a minute, and then differs from the clocks of the other nodes and from
-    /// [`Transaction::now`](crate::Transaction::now).
-    pub fn now(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + Duration::from_millis(self.instance.host.wall_ms())
-    }
-
-    /// Waits in simulated time, whatever the wall clock does. The faults last for up to three
-    /// seconds of it.
-    pub async fn sleep(&self, duration: Duration) {
-        self.instance.run.scheduler.sleep(duration).await;
-    }
-
-    /// Reads or changes the notes, which all clients and tasks share and which survive crashes.
-    /// `access` must not use the store.
-    pub fn notes<T>(&self, access: impl FnOnce(&mut S) -> T) -> T
-    where
-        S: 'static,
-    {
-        let notes = self.instance.run.notes.try_lock();
-        let mut notes = notes.expect("`Client::notes` must not nest or wait");
-        access(notes.downcast_mut().expect("all versions have the same notes"))
-    }
+/// Runs `future` on this simulated thread.
+pub(super) fn finish<T>(future: impl Future<Output = T>) -> T {
+    block_on(Duration::MAX, future).expect("the wait has no limit")
 }
 
 /// The state that all processes of one run share.
@@ -222,6 +188,12 @@ pub(super) struct Progress {
     pub last_error: Option<String>,
     /// The threads that the event loop has yet to take over.
     pub spawned: Vec<(Duty, Thread)>,
+    /// Whether a start has failed, and the event loop has yet to kill its tasks.
+    pub has_failed_start: bool,
+    /// Whether the tasks have been killed for good, so that no new one may start.
+    pub refuses_tasks: bool,
+    /// `None` until the program has started.
+    pub memory: Option<Memory>,
 }
 
 /// The program in one process.
@@ -242,37 +214,46 @@ impl Instance {
 
     /// The first thread of the program. It ends only when it is killed.
     pub(super) fn serve(&self) {
-        let Some(machine) = self.open() else { return };
+        let Some(memory) = self.start() else { return };
+        lock(&self.progress).memory = Some(memory.clone());
+
         for _ in 1..CLIENTS_PER_NODE {
-            self.spawn(Duty::Client, &machine, Self::call_client);
+            self.spawn_routine(Duty::Client, &memory, Self::call_client);
         }
         for task in 0..self.code().tasks.len() {
-            self.spawn(Duty::Task, &machine, move |own, machine| own.call_task(task, machine));
+            self.spawn_routine(Duty::Task, &memory, move |own, memory| own.call_task(task, memory));
         }
-        self.call_client(&machine);
+        self.call_client(&memory);
 
         // The machine stays registered for the clients of the other nodes.
         sleep(Duration::MAX);
     }
 
-    fn spawn(
+    fn spawn_routine(
         &self,
         duty: Duty,
-        machine: &Handle,
-        body: impl FnOnce(&Self, &Handle) + Send + 'static,
+        memory: &Memory,
+        body: impl FnOnce(&Self, &Memory) + Send + 'static,
     ) {
         let own = self.clone();
-        let machine = Arc::clone(machine);
-        let thread = self.run.scheduler.spawn(move || body(&own, &machine));
+        let memory = memory.clone();
+        self.spawn(duty, move || body(&own, &memory));
+    }
+
+    pub(super) fn spawn(&self, duty: Duty, body: impl FnOnce() + Send + 'static) {
+        if duty == Duty::Task && lock(&self.progress).refuses_tasks {
+            return;
+        }
+        let thread = self.run.scheduler.spawn(body);
         lock(&self.progress).spawned.push((duty, thread));
     }
 
-    fn open(&self) -> Option<Handle> {
+    fn start(&self) -> Option<Memory> {
         let mut unexplained = 0;
         loop {
             let failures = self.host.failures();
-            let error = match (self.code().open)(&self.db) {
-                Ok(machine) => return Some(machine),
+            let error = match (self.code().start)(self) {
+                Ok(memory) => return Some(memory),
                 Err(error) => error,
             };
 
@@ -280,16 +261,18 @@ impl Instance {
             // one, because the node is upgraded again later.
             unexplained = if self.host.failures() == failures { unexplained + 1 } else { 0 };
             if unexplained == UNEXPLAINED_OPENS_MAX {
-                self.fail(format!("`open` keeps failing without a fault: {error}"));
+                self.fail(format!("the start keeps failing without a fault: {error}"));
                 return None;
             }
 
+            // A real process would exit, and its tasks would end with it.
+            lock(&self.progress).has_failed_start = true;
             lock(&self.progress).last_error = Some(error);
             sleep(OPEN_PAUSE);
         }
     }
 
-    fn call_client(&self, machine: &Handle) {
+    fn call_client(&self, memory: &Memory) {
         let scheduler = &self.run.scheduler;
         loop {
             let intervals = 1 + scheduler.random(2);
@@ -297,7 +280,7 @@ impl Instance {
             sleep(Duration::from_micros(pause + scheduler.random(2 * MILLISECOND)));
 
             let is_last = !self.run.has_faults();
-            if let Err(error) = (self.code().client)(self, machine) {
+            if let Err(error) = (self.code().client)(self, memory) {
                 lock(&self.run.audit).report.failed_calls += 1;
                 lock(&self.progress).last_error = Some(error);
                 continue;
@@ -311,9 +294,9 @@ impl Instance {
         }
     }
 
-    fn call_task(&self, task: usize, machine: &Handle) {
+    fn call_task(&self, task: usize, memory: &Memory) {
         // Starting it again would hide that the real program's task stops at its first timeout.
-        if let Err(error) = self.code().tasks[task](self, machine) {
+        if let Err(error) = self.code().tasks[task](self, memory) {
             self.fail(format!("a task has ended with an error, and nothing restarts it: {error}"));
         }
     }

@@ -45,6 +45,7 @@ report! {
     partitions "partitions",
     pauses "pauses of a node",
     stalls "stalls of one client or task",
+    holdups "threads that were held up inside a call of the store",
     clock_jumps "clock jumps",
     snapshots "Raft snapshots",
     replacements "nodes that joined in place of one that left",

@@ -9,11 +9,12 @@
 use std::collections::BTreeMap;
 use std::fmt::{Arguments, Display};
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use strandline_disk::Disk;
-use strandline_engine::{Range, Read, View};
+use strandline_engine::{MemoryBudget, Range, Read, View};
 use strandline_replication::group::{Effects, Input, NodeId};
 use strandline_replication::{self as replication, Outcome, ReplicaId, Role};
 use strandline_simulation::driver::node::DIR;
@@ -56,14 +57,20 @@ const TASKS_FINISH_WITHIN: u64 = SECOND;
 /// A thread that has woken itself continues after this many microseconds.
 const YIELD_TIME: u64 = 200;
 
+/// The most threads of one process. Each task is a real thread.
+const THREADS_MAX: usize = 1000;
+
+/// The bytes of log that a replica keeps at most for the commits that its options retain. This is
+/// more than a seed writes.
+const RETENTION_BYTES: u64 = 1 << 30;
+
 pub(super) type World = driver::World<Cluster>;
 
 /// The result of one seed.
 pub(super) struct Simulated {
     pub result: RunResult,
     pub report: Report,
-    /// A summary of the events.
-    pub history: String,
+    pub history: History,
 }
 
 /// Runs one seed, and prints its events if `is_printed`.
@@ -97,7 +104,7 @@ pub(super) fn simulate(program: Arc<Program>, swarm: &Swarm, is_printed: bool) -
         snapshots: stats.snapshots,
         ..audit.report.clone()
     };
-    Simulated { result, report, history: audit.history.summary() }
+    Simulated { result, report, history: audit.history.clone() }
 }
 
 pub(super) struct Cluster {
@@ -145,12 +152,8 @@ struct Worker {
     held_until: Time,
     /// Whether its last request was a read.
     has_read: bool,
-}
-
-impl Worker {
-    fn can_run(&self, now: Time) -> bool {
-        self.held_until <= now && self.thread.is_woken()
-    }
+    /// Whether it is held up at a place where it may hold a lock of the program.
+    may_hold_lock: bool,
 }
 
 impl Process {
@@ -163,7 +166,47 @@ impl Process {
     }
 
     fn add_thread(&mut self, duty: Duty, thread: Thread) {
-        self.workers.push(Worker { duty, thread, held_until: Time(0), has_read: false });
+        let held_until = Time(0);
+        self.workers.push(Worker {
+            duty,
+            thread,
+            held_until,
+            has_read: false,
+            may_hold_lock: false,
+        });
+    }
+
+    fn can_run(&self, worker: &Worker, now: Time) -> bool {
+        // A thread that blocked on a lock would stop the whole simulation.
+        let may_block = || {
+            let is_exempt = worker.may_hold_lock || worker.duty == Duty::Proposer;
+            !is_exempt && self.workers.iter().any(|other| other.may_hold_lock)
+        };
+        worker.held_until <= now && worker.thread.is_woken() && !may_block()
+    }
+
+    /// Takes over the new threads, and forgets those that have ended.
+    fn update_threads(&mut self) {
+        let mut progress = lock(&self.instance().progress);
+        let spawned = std::mem::take(&mut progress.spawned);
+        let has_failed_start = std::mem::take(&mut progress.has_failed_start);
+        drop(progress);
+
+        for (duty, thread) in spawned {
+            self.add_thread(duty, thread);
+        }
+        self.workers.retain(|worker| !worker.thread.has_ended());
+        if has_failed_start {
+            self.kill_tasks();
+        }
+    }
+
+    fn has_tasks(&self) -> bool {
+        self.workers.iter().any(|worker| worker.duty == Duty::Task)
+    }
+
+    fn kill_tasks(&mut self) {
+        self.workers.retain(|worker| worker.duty != Duty::Task);
     }
 
     /// Takes the requests of the thread that has just run.
@@ -192,6 +235,13 @@ impl Drop for Process {
         if let Some(instance) = &self.instance {
             let _ = instance.db.store().lifecycle().close();
             lock(&instance.run.audit).record_end(self.id);
+
+            // The service and the new threads refer to the progress, so they would never be freed.
+            let mut progress = lock(&instance.progress);
+            progress.refuses_tasks = true;
+            let owned = (progress.memory.take(), std::mem::take(&mut progress.spawned));
+            drop(progress);
+            drop(owned);
         }
     }
 }
@@ -247,6 +297,7 @@ impl Scenario for Cluster {
         // A node that joins later learns the members from the leader.
         world.adapt_to_short_run(node, options);
         options.members.retain(|member| FOUNDERS.contains(&member.id) && FOUNDERS.contains(&node));
+        adopt_options(&world.state.run.program.options, options);
 
         let handler = RequestHandler::new();
         let process = Process {
@@ -390,6 +441,25 @@ fn change_leader(world: &mut World, id: ReplicaId, leader: Option<NodeId>, term:
     }
 }
 
+/// Gives a replica those of the program's options that a simulated node can honour. The others
+/// concern real disks and background threads.
+fn adopt_options(program: &Options, replica: &mut replication::Options) {
+    let wanted = &program.engine.engine;
+    let engine = &mut replica.db.engine;
+    engine.keyspaces.clone_from(&wanted.keyspaces);
+
+    // The simulation's own size is small, so that a short run flushes and compacts.
+    engine.memtable_size = engine.memtable_size.min(wanted.memtable_size);
+
+    // Real processes share no memory, and one seed must not depend on another.
+    engine.memory_budget = wanted.memory_budget.as_ref().map(|own| MemoryBudget::new(own.limit()));
+
+    replica.db.retained_entries = program.engine.retained_entries;
+    if replica.db.retained_entries > 0 {
+        replica.retention_bytes_max = RETENTION_BYTES;
+    }
+}
+
 fn open_store(world: &mut World, id: ReplicaId) -> (Db, Arc<SimulatedHost>, Arc<Proposer>) {
     let timeout = Duration::from_millis(world.pick(&TIMEOUTS_MS));
     let node = &world.nodes[&id];
@@ -407,7 +477,7 @@ fn open_store(world: &mut World, id: ReplicaId) -> (Db, Arc<SimulatedHost>, Arc<
 
     let proposer = Proposer::new(host.clone(), timeout);
     let log = ReplicatedLog::new(Arc::clone(&proposer), Arc::clone(&process.program.handler));
-    let mut options = Options::default();
+    let mut options = world.state.run.program.options.clone();
     options.engine.background = false;
 
     let engine = process.engine().clone();
@@ -424,6 +494,7 @@ fn run_for(world: &mut World, duration: u64) -> CheckResult {
 fn run_until(world: &mut World, end: Time) -> CheckResult {
     while world.queue.now() < end {
         world.run_event()?;
+        world.state.run.program.events.fetch_add(1, Ordering::Relaxed);
         let now = world.queue.now();
         world.state.run.scheduler.advance(now);
         lock(&world.state.run.audit).show_orphans();
@@ -448,7 +519,8 @@ fn run_until(world: &mut World, end: Time) -> CheckResult {
 
 fn can_run(world: &World, id: ReplicaId) -> bool {
     let Some(process) = world.process(id) else { return false };
-    process.program.workers.iter().any(|worker| worker.can_run(world.queue.now()))
+    let own = &process.program;
+    own.workers.iter().any(|worker| own.can_run(worker, world.queue.now()))
 }
 
 /// Lets each thread of a node that can continue do so, unless it stalls.
@@ -456,13 +528,15 @@ fn run_threads(world: &mut World, id: ReplicaId) -> CheckResult {
     let now = world.queue.now();
     let mut requests = Vec::new();
     for position in 0..process(world, id).workers.len() {
-        let worker = &process(world, id).workers[position];
-        if !worker.can_run(now) {
+        let own = process(world, id);
+        let worker = &own.workers[position];
+        if !own.can_run(worker, now) {
             continue;
         }
 
         let has_read = worker.has_read;
         if worker.duty != Duty::Proposer
+            && !worker.may_hold_lock
             && let Some(duration) = faults::stall(world, id, has_read)
         {
             process(world, id).workers[position].held_until = now.after(duration);
@@ -470,25 +544,51 @@ fn run_threads(world: &mut World, id: ReplicaId) -> CheckResult {
             continue;
         }
 
-        process(world, id).workers[position].thread.run().map_err(|panic| {
-            let reason = format!("the program failed on node {id}: {}", panic_message(&*panic));
-            Violation::new(Checker::Panic, reason)
-        })?;
-        requests.append(&mut process(world, id).take_requests(position));
+        let own = process(world, id);
+        if let Err(panic) = own.workers[position].thread.run() {
+            // A mistake that the audit has found, such as a foreign thread, is the likely cause.
+            lock(&world.state.run.audit).verdict()?;
+            return Err(failure_of_thread(id, panic_message(&*panic)));
+        }
+        own.workers[position].may_hold_lock = own.host().holdups().take_at_call();
+        requests.append(&mut own.take_requests(position));
     }
 
     let own = process(world, id);
-    let spawned = std::mem::take(&mut lock(&own.instance().progress).spawned);
-    for (duty, thread) in spawned {
-        own.add_thread(duty, thread);
-    }
+    own.update_threads();
+    let is_bounded = own.workers.len() <= THREADS_MAX;
+    ensure!(is_bounded, Liveness, "node {id} has more than {THREADS_MAX} tasks at once");
 
     lock(&world.state.run.audit).verdict()?;
     pass_requests(world, id, requests);
+    pass_requests_of_check(world, id);
     if process(world, id).host().take_filled_window() {
         faults::on_full_window(world);
     }
     Ok(())
+}
+
+fn failure_of_thread(id: ReplicaId, message: &str) -> Violation {
+    let mut reason = format!("the program failed on node {id}: {message}");
+    if message.contains("context of a Tokio") {
+        reason += "\ntokio's tasks, timers and sockets are not simulated; let your code take its \
+                   runtime as an argument, and give it `Process::spawn`, `sleep` and `timeout`";
+    }
+    Violation::new(Checker::Panic, reason)
+}
+
+/// The check runs on the node `id`, but may use the stores of all nodes through their services.
+fn pass_requests_of_check(world: &mut World, id: ReplicaId) {
+    if !process(world, id).workers.iter().any(|worker| worker.duty == Duty::Check) {
+        return;
+    }
+
+    let caller = Caller { duty: Duty::Check, has_read: false };
+    for other in world.running() {
+        process(world, other).update_threads();
+        let requests = process(world, other).host().take_requests();
+        pass_requests(world, other, requests.into_iter().map(|own| (caller, own)).collect());
+    }
 }
 
 /// Sends the proposals and reads of a node's threads on their way to its replica.
@@ -542,14 +642,17 @@ fn check_clients(world: &World) -> CheckResult {
 /// Lets the tasks do their remaining work, and then kills them, so that the check sees a store and
 /// notes that no longer change.
 fn finish_tasks(world: &mut World) -> CheckResult {
-    if !world.state.run.program.versions.last().is_some_and(|newest| newest.has_tasks()) {
+    if !world.running().into_iter().any(|id| process(world, id).has_tasks()) {
         return Ok(());
     }
     run_for(world, TASKS_FINISH_WITHIN)?;
 
     note(world, "the tasks are stopped");
     for id in world.running() {
-        process(world, id).workers.retain(|worker| worker.duty != Duty::Task);
+        let own = process(world, id);
+        lock(&own.instance().progress).refuses_tasks = true;
+        own.update_threads();
+        own.kill_tasks();
     }
 
     // Their last writes may still be on their way.
@@ -582,11 +685,19 @@ fn check_program(world: &mut World) -> CheckResult {
     let unfinished = Violation::new(Checker::Liveness, "the check does not return");
     let verdict = Arc::new(Mutex::new(None));
 
+    let mut nodes = BTreeMap::new();
+    for id in world.running() {
+        // The check may call a service that spawns a task and waits for it.
+        let mut progress = lock(&process(world, id).instance().progress);
+        progress.refuses_tasks = false;
+        nodes.insert(id.0, progress.memory.clone().expect("its clients have finished"));
+    }
+
     let result = Arc::clone(&verdict);
     let process = process(world, world.running()[0]);
     let Instance { run, db, .. } = process.instance().clone();
     let thread = run.scheduler.clone().spawn(move || {
-        let checked = (run.program.check)(&db, &lock(&run.notes));
+        let checked = (run.program.check)(&db, &lock(&run.notes), &nodes);
         *lock(&result) = Some(checked);
     });
     process.add_thread(Duty::Check, thread);
