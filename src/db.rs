@@ -599,8 +599,8 @@ impl Db {
     ///
     /// The copy includes every write that was acknowledged before the call, and writes continue
     /// meanwhile. On the same file system the tables are hard-linked, which takes almost no time or
-    /// space but does not protect against the loss of that disk. Elsewhere, and from a read-only
-    /// store, they are copied. The copy of a replicated store is not replicated.
+    /// space but does not protect against the loss of that disk. Elsewhere, without hard links, and
+    /// from a read-only store, they are copied. The copy of a replicated store is not replicated.
     ///
     /// A read-only store copies the state that it shows, so [`catch_up`](Db::catch_up) first.
     ///

@@ -137,7 +137,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn rename(&self, from: &Path, to: &Path) -> Result<()>;
     /// Unlinks a file.
     fn remove(&self, path: &Path) -> Result<()>;
-    /// Creates a hard link `to` for the file `from`.
+    /// Creates a hard link `to` for the file `from`. Some file systems have no hard links, and they
+    /// report that with various errors, so every caller needs a fallback.
     fn link(&self, from: &Path, to: &Path) -> Result<()>;
     /// Makes earlier changes to the entries of `dir` durable.
     #[track_caller]

@@ -28,6 +28,7 @@ const CANARIES: &[(&str, u64, Simulation)] = &[
     ("engine/sealed-memtable-shows-later-rows", 50, common::writers::run),
     ("engine/next-memtable-not-started", 50, common::writers::run),
     ("engine/dead-ranges-outlive-ingestion", 1, common::ingestion::run),
+    ("engine/copied-table-not-synced", 1, common::no_links::run),
     ("engine/block-verified-only-once", 50, |seed| {
         common::bit_rot::run(seed, ".table").map(u64::from)
     }),

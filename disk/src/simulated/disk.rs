@@ -147,6 +147,10 @@ impl Disk for SimulatedDisk {
     fn link(&self, from: &Path, to: &Path) -> Result<()> {
         self.operate(Operation::Link, to, |state| {
             state.record_event(&from.to_string_lossy(), 0);
+            if !state.has_hard_links {
+                // Linux reports this with `EPERM`.
+                return Err(io::ErrorKind::PermissionDenied.into());
+            }
             state.names.link(from, to)
         })
     }

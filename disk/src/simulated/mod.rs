@@ -38,6 +38,7 @@
 //! | Lost file | [`lose`](SimulatedDisk::lose) |
 //! | Synced writes that are lost | [`lose_durable_writes`](SimulatedDisk::lose_durable_writes) |
 //! | Misdirected write | [`misdirect_next_write`](SimulatedDisk::misdirect_next_write) |
+//! | A file system without hard links | [`set_hard_links`](SimulatedDisk::set_hard_links) |
 //! | A disk that ignores syncs (no single node survives this) | [`set_lying`](SimulatedDisk::set_lying) |
 //!
 //! A failed sync behaves as on Linux. The lost sectors are marked clean, reads return either the
@@ -339,6 +340,17 @@ impl SimulatedDisk {
     /// Sets whether syncs and durable writes report success without making anything durable.
     pub fn set_lying(&self, lying: bool) {
         lock_state(&self.state).lying = lying;
+    }
+
+    /// Sets whether the file system has hard links, as it does by default. Without them, every
+    /// [`link`](super::Disk::link) fails.
+    pub fn set_hard_links(&self, has_hard_links: bool) {
+        lock_state(&self.state).has_hard_links = has_hard_links;
+    }
+
+    /// Returns whether the file system has hard links.
+    pub fn has_hard_links(&self) -> bool {
+        lock_state(&self.state).has_hard_links
     }
 
     /// Sets the required alignment of durable writes in bytes. The default is 4096.

@@ -129,6 +129,7 @@ pub(super) struct DiskState {
     pub(super) capacity: Option<u64>,
     /// Whether syncs report success without making anything durable.
     pub(super) lying: bool,
+    pub(super) has_hard_links: bool,
     /// For each sector with a transient fault, the number of reads that will still fail.
     pub(super) transient_read_errors: BTreeMap<(FileId, usize), u32>,
     /// The offset to which the next durable write is misdirected.
@@ -175,6 +176,7 @@ impl DiskState {
             full: false,
             capacity: None,
             lying: false,
+            has_hard_links: true,
             transient_read_errors: BTreeMap::new(),
             misdirect: None,
             losable_writes: VecDeque::new(),

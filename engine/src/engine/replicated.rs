@@ -3,7 +3,7 @@
 //!
 //! A replica that is too far behind, or whose tables are corrupt, receives a *checkpoint* as its
 //! Raft snapshot. It calls `begin_install`, then `continue_install` until all tables are
-//! hard-linked into the store, and last `install` (see `recovery/install.rs`).
+//! hard-linked or copied into the store, and last `install` (see `recovery/install.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -172,11 +172,12 @@ impl Engine {
     }
 
     /// Links more of the checkpoint's tables into the store and verifies at most one of them.
-    /// `checked` holds the names of the tables that this process has already verified.
+    /// Without hard links, it copies up to 8 MiB of one table instead. `checked` holds the names of
+    /// the tables that this process has already verified.
     ///
     /// # Errors
     ///
-    /// If the disk fails. The installation must then be abandoned.
+    /// If the disk fails or has no room for the copies. The installation must then be abandoned.
     pub fn continue_install(
         &self,
         install: &mut CheckpointInstall,

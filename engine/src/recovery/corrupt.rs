@@ -19,7 +19,7 @@
 //! replayed, and the first flush replaces the old files.
 //!
 //! Up to [`ASIDE_MAX`] corrupt files are kept as `*.aside-1` for investigation. Unreadable files
-//! are not kept.
+//! are not kept. Without hard links they are copied, unless they are very large or space is scarce.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -33,12 +33,16 @@ use crate::manifest::contents::Contents;
 use crate::manifest::replay::corruption;
 use crate::manifest::version::Version;
 use crate::manifest::{CURRENT, Manifest, replay_current, table_of_name};
+use crate::recovery::copy::{Copied, FileCopy};
 use crate::table::file_name;
 use crate::tree::lsm::{LIST_LOCK, remove_orphans};
 use crate::{Index, Options, Result, Tree};
 
 /// The maximum number of corrupt files that are kept.
 const ASIDE_MAX: usize = 4;
+/// The steps of 8 MiB after which the copy of a corrupt file is given up, because the repair waits
+/// for it. With the default options, files are smaller.
+const ASIDE_STEPS_MAX: usize = 12;
 /// The suffix of a corrupt file that is kept.
 const ASIDE_SUFFIX: &str = ".aside-1";
 
@@ -134,11 +138,23 @@ impl Tree {
         let Storage { disk, dir, .. } = &self.storage;
         let Ok(names) = disk.list(dir) else { return };
         let kept = names.iter().filter(|name| name.ends_with(ASIDE_SUFFIX)).count();
-        if let Some(name) = path.file_name().and_then(std::ffi::OsStr::to_str)
-            && kept < ASIDE_MAX
-        {
-            let _ = disk.link(path, &dir.join(format!("{name}{ASIDE_SUFFIX}")));
+        let name = path.file_name().and_then(std::ffi::OsStr::to_str);
+        let Some(name) = name.filter(|_| kept < ASIDE_MAX) else { return };
+
+        // A copy must not take the space that the repair needs.
+        let aside = dir.join(format!("{name}{ASIDE_SUFFIX}"));
+        if disk.link(path, &aside).is_ok() || self.is_short_of_space() {
+            return;
         }
+        let Ok(mut copy) = FileCopy::begin(&**disk, path, &aside) else { return };
+        for _ in 0..ASIDE_STEPS_MAX {
+            match copy.step() {
+                Ok(Copied::Part) => {}
+                Ok(Copied::All) => return,
+                Ok(Copied::Unreadable(_)) | Err(_) => break,
+            }
+        }
+        let _ = disk.remove(&aside);
     }
 
     /// Forgets the corruption and removes the old files, after a checkpoint has replaced the state.

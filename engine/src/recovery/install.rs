@@ -7,12 +7,16 @@
 //!
 //! 1. `begin_install` reads the checkpoint's manifest.
 //! 2. `continue_install` is called repeatedly. It hard-links each table into the tree's directory
-//!    under a new number, and compares its checksum and digest with that manifest.
+//!    under a new number, and compares its checksum and digest with that manifest. A table that
+//!    cannot be linked is copied, synced and then compared in the same way.
 //! 3. `finish_install` syncs the directory, and replaces all old tables with the new ones in a
 //!    single manifest edit (invariant R12).
 //!
 //! A crash before that edit leaves the old state, and some unused files that the next opening
 //! removes. A crash after it leaves the new state.
+//!
+//! Renaming the staged files would need neither links nor copies. But an installation may be
+//! abandoned or crash, and the next attempt needs those files again.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
@@ -26,6 +30,7 @@ use crate::manifest::contents::Contents;
 use crate::manifest::edit::{Edit, Flushed};
 use crate::manifest::replay::replay;
 use crate::recovery::checkpoint::MANIFEST_NAME;
+use crate::recovery::copy::{Copied, FileCopy};
 use crate::table::{TableId, TableMeta};
 use crate::tree::lsm::LIST_LOCK;
 use crate::types::key::FullRange;
@@ -37,13 +42,15 @@ use crate::{Error, Index, Result, Tree};
 const LINKS_PER_SLICE: usize = 64;
 
 /// A checkpoint that is being installed. Dropping it before it is installed removes the hard links
-/// that it has created.
+/// and copies that it has created.
 pub struct CheckpointInstall {
     contents: Contents,
     staging: PathBuf,
     /// The tables that are not linked yet, with their levels.
     waiting: VecDeque<(u8, TableMeta)>,
-    /// The linked tables, with their new numbers.
+    /// The unfinished copy of the first waiting table, with its new number.
+    copying: Option<(TableId, FileCopy)>,
+    /// The tables that are linked or completely copied, with their new numbers.
     linked: Vec<(u8, TableMeta)>,
     /// The usage of the linked value files.
     usage: Vec<(TableId, Usage)>,
@@ -61,8 +68,9 @@ impl Drop for CheckpointInstall {
         }
         // If the store is closed or removal fails, the next opening removes the files.
         let Ok(_guard) = self.storage.lock_for_changes() else { return };
-        for (_, table) in &self.linked {
-            let _ = self.storage.remove(table.id);
+        let unfinished = self.copying.take().map(|(id, _)| id);
+        for id in self.linked.iter().map(|(_, table)| table.id).chain(unfinished) {
+            let _ = self.storage.remove(id);
         }
     }
 }
@@ -70,9 +78,9 @@ impl Drop for CheckpointInstall {
 /// The progress of a checkpoint installation.
 #[derive(Debug)]
 pub enum InstallProgress {
-    /// More tables remain to be linked.
+    /// More tables remain to be linked or copied.
     Part,
-    /// All tables are linked.
+    /// All tables are linked or copied.
     All,
     /// A file does not match the manifest. Fetch it again and continue.
     Corrupt {
@@ -119,6 +127,7 @@ impl Tree {
             contents,
             staging: staging.to_path_buf(),
             waiting,
+            copying: None,
             linked: Vec::new(),
             usage: Vec::new(),
             storage: self.storage.clone(),
@@ -126,7 +135,8 @@ impl Tree {
         })
     }
 
-    /// Links more of the checkpoint's tables and verifies at most one of them.
+    /// Links more of the checkpoint's tables and verifies at most one of them. Without hard links,
+    /// it copies up to 8 MiB of one table instead.
     ///
     /// `checked` holds the tables that this process has already verified, so that restarting with a
     /// newer checkpoint does not read a large state again. Reads and scrubbing detect any later
@@ -134,7 +144,8 @@ impl Tree {
     ///
     /// # Errors
     ///
-    /// If the disk fails, or with [`Error::NeedsZstd`]. The installation must then be abandoned.
+    /// If the disk fails or has no room for the copies, or with [`Error::NeedsZstd`]. The
+    /// installation must then be abandoned.
     pub fn continue_install(
         &self,
         install: &mut CheckpointInstall,
@@ -144,10 +155,29 @@ impl Tree {
         for _ in 0..LINKS_PER_SLICE {
             let Some((_, meta)) = install.waiting.front() else { return Ok(InstallProgress::All) };
             let name = meta.content_name();
+            let id = match &install.copying {
+                Some((id, _)) => *id,
+                None => self.link_or_begin_copy(install, &name)?,
+            };
+
             // A staged file may be a hard link to a table of this tree. Once one of those has
-            // turned out corrupt, an earlier verification proves nothing.
-            let is_checked = self.corruption().is_none() && checked.contains(&name);
-            if let Some(error) = self.link_table(install, &name, is_checked)? {
+            // turned out corrupt, an earlier verification proves nothing. Nor does it for a copy.
+            let is_checked =
+                install.copying.is_none() && self.corruption().is_none() && checked.contains(&name);
+            let copied =
+                install.copying.as_mut().map_or(Ok(Copied::All), |(_, copy)| copy.step())?;
+            if matches!(copied, Copied::Part) {
+                break;
+            }
+
+            install.copying = None;
+            let corruption = if let Copied::Unreadable(error) = copied {
+                self.storage.remove(id)?;
+                Some(error)
+            } else {
+                self.accept_table(install, id, is_checked)?
+            };
+            if let Some(error) = corruption {
                 checked.remove(&name);
                 return Ok(InstallProgress::Corrupt { name, error });
             }
@@ -159,17 +189,42 @@ impl Tree {
         Ok(if install.waiting.is_empty() { InstallProgress::All } else { InstallProgress::Part })
     }
 
-    /// Links the next table. Returns `Some` with the reason if the table is corrupt.
-    fn link_table(
+    /// Links the staged file `name` into the tree's directory, or else begins to copy it. Returns
+    /// its new number.
+    fn link_or_begin_copy(&self, install: &mut CheckpointInstall, name: &str) -> Result<TableId> {
+        // The sender's number may belong to a table of the old state, which must stay intact.
+        let id = self.storage.next_id();
+        let staged = install.staging.join(name);
+        let path = self.storage.path(id);
+        match self.storage.disk.link(&staged, &path) {
+            Ok(()) => return Ok(id),
+            Err(error) if error.is_full() => return Err(error.into()),
+            // File systems without hard links differ in their errors. If the cause is another one,
+            // the copy fails too.
+            Err(_) => {}
+        }
+
+        // Copies that cannot all fit would only take the space of the other stores on this disk.
+        if let Some(reserve) = self.storage.disk.reserve() {
+            reserve.measure();
+            if install.waiting.iter().map(|(_, meta)| meta.size).sum::<u64>() > reserve.spare() {
+                return Err(Error::DiskFull { dir: reserve.dir().to_path_buf() });
+            }
+        }
+        install.copying = Some((id, FileCopy::begin(&*self.storage.disk, &staged, &path)?));
+        Ok(id)
+    }
+
+    /// Verifies the next table, whose file now has the number `id`, and adds it to the linked ones.
+    /// Returns `Some` with the reason if the table is corrupt.
+    fn accept_table(
         &self,
         install: &mut CheckpointInstall,
-        name: &str,
+        id: TableId,
         is_checked: bool,
     ) -> Result<Option<Error>> {
         let Some((level, meta)) = install.waiting.front() else { return Ok(None) };
-        // The sender's number may belong to a table of the old state, which must stay intact.
-        let here = TableMeta { id: self.storage.next_id(), ..meta.clone() };
-        self.storage.disk.link(&install.staging.join(name), &self.storage.path(here.id))?;
+        let here = TableMeta { id, ..meta.clone() };
 
         let found = if is_checked {
             // Open it anyway, so that the final installation does not fail on it.
@@ -225,7 +280,7 @@ impl Tree {
             self.set_aside(corruption);
         }
 
-        // The hard links must be durable before the manifest names them, or a power cut could leave
+        // The new names must be durable before the manifest has them, or a power cut could leave
         // a manifest whose tables are missing.
         if !canary!("engine/snapshot-not-synced") {
             self.storage.disk.sync_dir(&self.storage.dir)?;

@@ -7,8 +7,10 @@
 //! - [`corrupt`] opens a tree whose files are corrupt.
 //! - [`checkpoint`] exports the state, for example as a Raft snapshot.
 //! - [`install`] imports a checkpoint on another replica.
+//! - [`copy`] takes the place of hard links on a file system that lacks them.
 
 pub(crate) mod checkpoint;
+mod copy;
 pub(crate) mod corrupt;
 pub(crate) mod install;
 pub(crate) mod verify_state;

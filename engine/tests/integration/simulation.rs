@@ -6,7 +6,9 @@
 //! The workloads are in `common/`, and check their own results. Expensive ones run only a fraction
 //! of the seeds.
 
-use crate::common::{bit_rot, compactions, failed_flush, full_disk, ingestion, sustained, writers};
+use crate::common::{
+    bit_rot, compactions, failed_flush, full_disk, ingestion, no_links, sustained, writers,
+};
 
 fn number(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
@@ -57,6 +59,11 @@ fn overlapping_writers_give_the_state_of_the_log_order() {
     for seed in first..first + number("STRANDLINE_SEEDS", 100) {
         writers::run(seed).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
     }
+}
+
+#[test]
+fn a_checkpoint_that_was_installed_without_hard_links_survives_a_power_cut() {
+    assert_eq!(no_links::run(1), Ok(0));
 }
 
 #[test]

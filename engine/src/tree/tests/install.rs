@@ -94,8 +94,21 @@ fn an_abandoned_checkpoint_leaves_no_files() {
 
 #[test]
 fn every_fault_at_every_operation_leaves_one_state_or_the_other() {
+    install_with_every_fault(true);
+}
+
+/// Regression: without hard links, no checkpoint could be installed.
+#[test]
+fn every_fault_while_tables_are_copied_leaves_one_state_or_the_other() {
+    install_with_every_fault(false);
+}
+
+fn install_with_every_fault(has_hard_links: bool) {
     let source = source();
-    let install = |disk: &Arc<SimulatedDisk>| receiver(disk)?.install(&source);
+    let install = |disk: &Arc<SimulatedDisk>| {
+        disk.set_hard_links(has_hard_links);
+        receiver(disk)?.install(&source)
+    };
     let undisturbed = SimulatedDisk::new(2);
     install(&undisturbed).unwrap();
 
@@ -117,6 +130,65 @@ fn every_fault_at_every_operation_leaves_one_state_or_the_other() {
             }
         }
     }
+}
+
+#[test]
+fn a_large_table_is_copied_in_steps_and_an_unfinished_copy_is_removed() {
+    let mut source = Store::with(Options::default());
+    source.put(0, 1, 9 << 20);
+    source.flush();
+    let mut store = Store::with(Options::default());
+    store.disk.set_hard_links(false);
+    stage(&*store.disk, &source.tree.checkpoint()).unwrap();
+
+    // The first call copies the table with the pointer, and the second starts on the value file.
+    let mut install = store.tree.begin_install(Path::new(STAGING)).unwrap();
+    let before = store.disk.used();
+    for _ in 0..2 {
+        let progress = store.tree.continue_install(&mut install, &mut BTreeSet::new());
+        assert!(matches!(progress, Ok(InstallProgress::Part)), "{progress:?}");
+    }
+    assert_eq!((store.disk.used() - before) >> 20, 8);
+    drop(install);
+    assert_eq!(store.disk.used(), before);
+
+    store.install(&source).unwrap();
+    store.check();
+}
+
+#[test]
+fn a_copy_is_verified_even_if_its_source_was_verified_before() {
+    let checkpoint = source().tree.checkpoint();
+    let first = Path::new(STAGING).join(checkpoint.files().remove(1).name);
+    for is_unreadable in [false, true] {
+        let Store { disk, tree, .. } = Store::new(3);
+        disk.set_hard_links(false);
+        stage(&*disk, &checkpoint).unwrap();
+        if is_unreadable {
+            disk.make_unreadable(&first, 100);
+        } else {
+            disk.flip_bit(&first, 8 * 100);
+        }
+
+        let mut install = tree.begin_install(Path::new(STAGING)).unwrap();
+        let mut checked = checkpoint.files().into_iter().map(|file| file.name).collect();
+        let progress = tree.continue_install(&mut install, &mut checked);
+        assert!(matches!(progress, Ok(InstallProgress::Corrupt { .. })), "{progress:?}");
+        assert!(tables(&disk).is_empty());
+    }
+}
+
+#[test]
+fn a_corrupt_table_is_kept_aside_without_hard_links() {
+    let mut store = receiver(&SimulatedDisk::new(2)).unwrap();
+    store.disk.set_hard_links(false);
+    let path = tables(&store.disk).remove(0);
+    store.disk.flip_bit(&path, 8 * 40);
+    assert!(!store.tree.verify().is_clean());
+
+    let corrupt = store.disk.visible_content(&path);
+    store.install(&source()).unwrap();
+    assert_eq!(store.disk.visible_content(&path.with_extension("table.aside-1")), corrupt);
 }
 
 /// Regression: the edit became durable and then caused a panic, and the store no longer opened.

@@ -209,6 +209,8 @@ impl Incoming {
                 Verified::Discarded
             }
             Ok(InstallProgress::Corrupt { error, .. }) => Verified::Unusable(error),
+            // Without hard links, the tables are copied. The staged files stay until that fits.
+            Err(error) if error.is_full() => return Err(error.into()),
             // This need not stop the replica. A failing disk will also fail another operation.
             Err(error) => Verified::Unusable(error),
         })

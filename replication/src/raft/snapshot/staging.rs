@@ -82,7 +82,8 @@ pub enum Wrote {
 
 impl Staging {
     /// Prepares `dir` for the offered files, of which the first is the manifest. `state` maps
-    /// content names to files that this node already has; those are linked and need not be sent.
+    /// content names to files that this node already has; those are linked if possible, and then
+    /// need not be sent.
     ///
     /// # Errors
     ///
@@ -133,10 +134,10 @@ impl Staging {
             } else if let Some(found) = state.get(name) {
                 match disk.link(found, &path) {
                     Ok(()) => staged.is_complete = true,
-                    // The file was removed meanwhile or belongs to a corrupt state, so it is
-                    // fetched.
-                    Err(error) if error.is_not_found() => {}
-                    Err(error) => return Err(error),
+                    Err(error) if error.is_full() => return Err(error),
+                    // The file was removed meanwhile, or belongs to a corrupt state, or the file
+                    // system has no hard links. It is fetched like the others.
+                    Err(_) => {}
                 }
             }
 

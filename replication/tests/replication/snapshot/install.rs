@@ -69,6 +69,27 @@ fn a_snapshot_survives_crashes_of_either_side() {
     assert!(installed * u64::try_from(common::stride()).unwrap() > 20, "{installed}");
 }
 
+/// Regression: the replica fetched the snapshot again and again.
+#[test]
+fn a_replica_without_hard_links_installs_a_snapshot_once_the_copies_fit() {
+    let mut cluster = common::transfers::cluster_with(1, |_| {});
+    let (_, away) = common::transfers::left_behind(&mut cluster);
+    let disk = cluster.disk(away).clone();
+    disk.set_hard_links(false);
+    cluster.until("all files are staged", |cluster| {
+        cluster.status(away).receiving.is_some_and(|all| all.files == all.files_total)
+    });
+
+    disk.set_full(true);
+    cluster.until("room is lacking", |cluster| cluster.status(away).lacks_room);
+    disk.set_full(false);
+    cluster.converge();
+
+    cluster.reopen(away, true);
+    cluster.settle();
+    assert!(cluster.replica(away).engine().verify().unwrap().is_clean());
+}
+
 /// Like [`left_behind`], for a former leader of whose last log writes only `ended` have completed.
 fn left_behind_with_hanging_writes(ended: u32) -> (Cluster, u64, u64) {
     let mut cluster = cluster(4);

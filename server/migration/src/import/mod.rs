@@ -43,7 +43,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use memmap2::Mmap;
+use memmap2::{Mmap, MmapOptions};
 use serde::Serialize;
 use strandline_cli_common::error::{self, Error, Result};
 use strandline_cli_common::output::print_error;
@@ -474,12 +474,14 @@ impl Snapshot {
         let failed = |source| Error::Path { operation: "read", path: path.into(), source };
         let file = std::fs::File::open(path).map_err(failed)?;
 
+        // The mapping is private, because some FUSE file systems refuse shared ones.
+        //
         // SAFETY: the bytes must not change while they are mapped. The file is either this
         // program's own copy of a snapshot, which is complete, or a dump. Redis writes a new dump
         // under another name and renames it, which does not affect the mapping. It
         // only adds to an append-only file, beyond the end of the mapping.
         #[allow(unsafe_code)]
-        let bytes = unsafe { Mmap::map(&file) }.map_err(failed)?;
+        let bytes = unsafe { MmapOptions::new().map_copy_read_only(&file) }.map_err(failed)?;
         Ok(Snapshot { name: name.into(), bytes })
     }
 

@@ -176,3 +176,17 @@ fn a_file_that_the_state_has_is_linked() {
     assert_eq!(staging.incomplete_from(2), None);
     assert!(disk.visible_content(&path).unwrap() == contents[2]);
 }
+
+/// Regression: the transfer failed.
+#[test]
+fn a_file_that_the_state_has_is_fetched_without_hard_links() {
+    let contents = contents();
+    let disk = SimulatedDisk::new(1);
+    disk.set_hard_links(false);
+    let path = PathBuf::from("/7.table");
+    disk.open(&path, OpenMode::Create).unwrap().write_at(&contents[2], 0).unwrap();
+
+    let state = BTreeMap::from([("2-b.table".to_owned(), path)]);
+    let mut staging = Staging::begin(disk, Path::new(DIR), offers(&contents), &state).unwrap();
+    assert_eq!(staging.write(2, &contents[2]).unwrap(), Wrote::Complete);
+}
