@@ -652,6 +652,34 @@ impl Db {
         Ok(Position(index.0))
     }
 
+    /// Cancels the calls of [`compact_range`](Keyspace::compact_range) that are in progress on this
+    /// node, in all keyspaces. It does not wait for them.
+    ///
+    /// Each fails with [`Error::Cancelled`] once its current step has ended, which is at most a
+    /// flush of the memtables. The space that it has freed so far stays free. Automatic compaction
+    /// and later calls are not affected, so repeat this if the call may not have begun yet:
+    ///
+    /// ```
+    /// # use std::{thread, time::Duration};
+    /// # let db = strandline::Db::temporary()?;
+    /// let handle = db.clone();
+    /// let compaction = thread::spawn(move || handle.compact_range(..));
+    /// while !compaction.is_finished() {
+    ///     db.cancel_manual_compactions()?;
+    ///     thread::sleep(Duration::from_millis(10));
+    /// }
+    /// assert!(matches!(compaction.join(), Ok(Ok(()) | Err(strandline::Error::Cancelled))));
+    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Closed`] if the store is closed, which has ended those calls too.
+    pub fn cancel_manual_compactions(&self) -> Result<()> {
+        self.store().engine()?.cancel_manual_compactions();
+        Ok(())
+    }
+
     /// Returns an error for each corrupt or missing file that the store has found and still uses.
     /// Of the tables, only the first is listed. This call does no I/O, so it can be polled.
     ///

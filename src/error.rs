@@ -82,6 +82,10 @@ pub enum Error {
         /// The directory.
         path: PathBuf,
     },
+    /// A manual compaction was [cancelled](crate::Db::cancel_manual_compactions). No data has
+    /// changed.
+    #[error("the compaction was cancelled; call it again to finish its work")]
+    Cancelled,
     /// The store was closed through another handle.
     #[error("the store is closed")]
     Closed,
@@ -217,6 +221,7 @@ impl From<EngineError> for Error {
     fn from(error: EngineError) -> Self {
         let variant = match &error {
             EngineError::Closed | EngineError::Wal(WalError::Closed) => return Error::Closed,
+            EngineError::Cancelled => return Error::Cancelled,
             EngineError::IngestionPending => return Error::Unavailable(error.to_string()),
             EngineError::KeyLength { .. } => return Error::InvalidArgument(error.to_string()),
             EngineError::ValueLength { .. } => {

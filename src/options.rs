@@ -106,6 +106,29 @@ impl Options {
         self
     }
 
+    /// Limits compaction to this many bytes per second, so that it leaves the disk and the
+    /// processors to other work. The limit must be at least 1,024. By default there is none, and
+    /// 0 removes it.
+    ///
+    /// The bytes are those of the keys and values that compaction reads, before compression, plus
+    /// 32 for each key. It writes no more than it reads. Each store, and each replica, has a limit
+    /// of its own. It includes [`compact_range`](crate::Keyspace::compact_range), but not flushes.
+    ///
+    /// **The limit gives way** while so much compaction is pending that the store
+    /// [slows writers down](crate::ThrottleCause), and while the disk is nearly full. A limit that
+    /// is too low for your writes therefore never stops them, and does not raise the most space
+    /// that the store can take. It only keeps the store close to that space, and slows reads.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// let db = strandline::Db::options().compaction_rate(20 << 20).open(&dir)?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn compaction_rate(mut self, bytes_per_second: u64) -> Self {
+        self.engine.engine.compaction_rate = (bytes_per_second > 0).then_some(bytes_per_second);
+        self
+    }
+
     /// Keeps at least the latest `count` commits in the WAL, so that a [change feed](Db::changes)
     /// can fall that far behind. With the default of 0, commits can be trimmed as soon as they are
     /// flushed. Retained commits take their own size on disk, and each fsync adds up to 4 KiB.

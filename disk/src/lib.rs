@@ -204,6 +204,11 @@ pub trait Disk: Send + Sync + fmt::Debug {
         static START: OnceLock<Instant> = OnceLock::new();
         START.get_or_init(Instant::now).elapsed()
     }
+    /// Lets `time` pass on the clock of [`now`](Disk::now). A simulated disk advances its clock and
+    /// returns at once.
+    fn sleep(&self, time: Duration) {
+        std::thread::sleep(time);
+    }
 }
 
 /// The size of a file system, in bytes.

@@ -648,6 +648,10 @@ impl Disk for ReservedDisk {
     fn now(&self) -> Duration {
         self.inner.now()
     }
+
+    fn sleep(&self, time: Duration) {
+        self.inner.sleep(time);
+    }
 }
 
 #[derive(Debug)]

@@ -142,6 +142,9 @@ pub enum Error {
     /// A read [without waiting](crate::View::without_waiting) needs data from the disk.
     #[error("the data is not in memory")]
     NotInMemory(crate::Miss),
+    /// A manual compaction was [cancelled](crate::Engine::cancel_manual_compactions).
+    #[error("the compaction was cancelled")]
+    Cancelled,
     /// The store was closed.
     #[error("the store is closed")]
     Closed,

@@ -39,6 +39,7 @@ mod tree;
 mod types;
 mod value;
 
+pub use compaction::pacing::CancelToken;
 pub use compaction::sorter::IngestionSize;
 pub use engine::changes::Changes;
 pub use engine::ingest::{TableIngestion, may_name_tables};

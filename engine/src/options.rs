@@ -44,8 +44,13 @@ pub struct Options {
     pub large_value_len_min: usize,
     /// Value files are rewritten while their share of garbage exceeds this percentage (1 to 99). A
     /// lower value saves space and costs more writes. A value counts as garbage once compaction has
-    /// dropped its pointer. Writers slow down if the rewrites fall behind. The default is 40.
+    /// dropped its pointer. Writers slow down if the rewrites fall behind. The default is 40. An
+    /// idle store keeps at most 20.
     pub garbage_percent_max: u32,
+    /// The bytes of keys and values, before compression, that compactions may read per second. It
+    /// is at least 1 KiB, and does not apply to flushes. The limit gives way while the backlog of
+    /// compaction slows writers down, and while disk space is scarce. The default is `None`.
+    pub compaction_rate: Option<u64>,
     /// The options of single keyspaces. With `None`, the default, all are treated alike.
     pub keyspaces: Option<KeyspaceRules>,
     /// Whether a build with the feature `zstd` uses it for new tables. This is not for tuning. A
@@ -75,6 +80,7 @@ impl Default for Options {
             level_0_max: 24,
             large_value_len_min: 1 << 10,
             garbage_percent_max: 40,
+            compaction_rate: None,
             keyspaces: None,
             allows_zstd: true,
             predecessor: None,
@@ -95,6 +101,8 @@ impl Options {
     pub fn validate(&self) -> Result<()> {
         let is_size = |size: u64| (1..=SIZE_MAX).contains(&size);
         let has_headroom = self.level_0_max > 2 * self.level_0_trigger;
+        // A lower rate is probably meant in another unit.
+        let is_rate = self.compaction_rate.is_none_or(|rate| rate >= 1 << 10);
         let checks = [
             (is_size(self.memtable_size as u64), "memtable_size must be 1 byte to 2 GiB"),
             (is_size(self.table_size), "table_size must be 1 byte to 2 GiB"),
@@ -103,6 +111,7 @@ impl Options {
             (self.level_0_trigger >= 1, "level_0_trigger must be at least 1"),
             (has_headroom, "level_0_max must exceed twice level_0_trigger"),
             ((1..100).contains(&self.garbage_percent_max), "garbage_percent_max must be 1 to 99"),
+            (is_rate, "compaction_rate is in bytes per second, and must be at least 1024"),
         ];
 
         match checks.iter().find(|(is_fine, _)| !is_fine) {

@@ -20,6 +20,7 @@ const CANARIES: &[(&str, u64, Simulation)] = &[
     ("engine/continuing-input-not-trimmed", 20, common::compactions::run_in_parts),
     ("engine/flush-installed-in-part", 20, common::compactions::run_in_parts),
     ("engine/writers-not-throttled", 1, |seed| common::sustained::run(seed).map(|_| 0)),
+    ("engine/pacing-never-gives-way", 1, common::paced::run),
     ("disk/reserve-spent-on-growth", 20, common::full_disk::run),
     ("disk/reserve-not-held", 20, common::full_disk::run),
     ("engine/write-back-error-ignored", 50, common::failed_flush::run),

@@ -296,13 +296,18 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
     /// snapshot, transaction or iterator can see is kept. In a replicated store, this compacts only
     /// this node's copy. For the whole of an expiring keyspace, it first removes the deleted keys
     /// from the index of deadlines, which is a write.
+    ///
+    /// It keeps to the [compaction rate](crate::Options::compaction_rate). Another thread can
+    /// [cancel](crate::Db::cancel_manual_compactions) it, and it then fails with
+    /// [`Error::Cancelled`](crate::Error::Cancelled).
     pub fn compact_range(&self, range: impl KeyRange<K>) -> Result<()> {
+        let cancel = self.store.engine()?.cancel_token();
         self.store.writer()?.log().check_writable()?;
         self.check_exists()?;
         if self.layout.expires() && Bounds::of(&range)? == Bounds::default() {
-            orphans::run(&**self.store.writer()?, self.id)?;
+            orphans::run(&**self.store.writer()?, self.id, &cancel)?;
         }
-        Ok(self.store.engine()?.compact_range(self.id, &self.rows_of(&range)?)?)
+        Ok(self.store.engine()?.compact_range_until(self.id, &self.rows_of(&range)?, &cancel)?)
     }
 
     /// Estimates the bytes that `range` occupies. Pass `..` for the size of the keyspace.

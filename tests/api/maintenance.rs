@@ -170,3 +170,27 @@ fn the_errors_of_backups_convert_to_those_of_the_store() {
     db.clone().close().unwrap();
     assert!(matches!(back_up(), Err(Error::Closed)));
 }
+
+#[test]
+fn a_paced_manual_compaction_can_be_cancelled() {
+    let dir = tempfile::tempdir().unwrap();
+    let refused = Db::options().compaction_rate(20).open(&dir);
+    assert!(matches!(refused, Err(Error::InvalidArgument(_))), "{refused:?}");
+
+    // At this rate the compaction would take minutes.
+    let db = Db::options().compaction_rate(1 << 10).open(&dir).unwrap();
+    let mut batch = db.batch();
+    for number in 0..1000 {
+        batch.put(&db, number.to_string(), [7; 200]).unwrap();
+    }
+    batch.commit().unwrap();
+
+    let handle = db.clone();
+    let compaction = std::thread::spawn(move || handle.compact_range(..));
+    while !compaction.is_finished() {
+        db.cancel_manual_compactions().unwrap();
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+    assert!(matches!(compaction.join().unwrap(), Err(Error::Cancelled)));
+    assert_eq!(db.iter().try_count().unwrap(), 1000);
+}

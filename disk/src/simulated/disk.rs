@@ -197,6 +197,10 @@ impl Disk for SimulatedDisk {
         EVENT_TIME * state.events + state.idle_time
     }
 
+    fn sleep(&self, time: Duration) {
+        self.advance_clock(time);
+    }
+
     fn volume(&self, _dir: &Path) -> Option<Volume> {
         let state = lock_state(&self.state);
         state.capacity.map(|total| Volume { total, available: state.free_space() })

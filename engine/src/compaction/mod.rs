@@ -18,7 +18,7 @@
 //!
 //! A [`flush`] locks nothing. It adds newer tables to level 0 that point to no existing value
 //! file, so it does not affect a running compaction. [`backpressure`] slows writers down to the
-//! [`speed`] of all this work.
+//! [`speed`] of all this work, and [`pacing`] limits the rate of compactions.
 //!
 //! The folder uses these terms:
 //!
@@ -46,6 +46,7 @@ pub(crate) mod flush;
 pub(crate) mod merge;
 pub(crate) mod merge_cursor;
 pub(crate) mod output;
+pub(crate) mod pacing;
 pub(crate) mod parts;
 pub(crate) mod picker;
 pub(crate) mod plan;

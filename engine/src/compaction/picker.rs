@@ -35,7 +35,7 @@ use crate::manifest::LEVELS;
 use crate::manifest::version::{Shape, overlapping, split_into_runs};
 use crate::table::{TableId, TableMeta};
 use crate::types::key::FullRange;
-use crate::{Index, Options};
+use crate::{CancelToken, Index, Options};
 
 const LAST: usize = LEVELS - 1;
 
@@ -136,6 +136,8 @@ pub(crate) struct Load {
     pub is_short_of_space: bool,
     /// Whether readers would gain more from a single run than the merge costs.
     pub is_mostly_read: bool,
+    /// Whether the store has had almost no writes for some seconds.
+    pub is_idle: bool,
 }
 
 /// Returns the most urgent task that `range_locks` admit, if there is one.
@@ -385,6 +387,7 @@ pub(crate) struct ManualCompaction {
     pub garbage_percent_max: u32,
     /// The value files to rewrite even if they have no garbage.
     pub value_files: BTreeSet<TableId>,
+    pub cancel: CancelToken,
 }
 
 /// Returns the next task of a manual compaction. It rewrites the range into the last level.

@@ -20,6 +20,11 @@ use crate::manifest::version::Version;
 /// While disk space is scarce, garbage is reclaimed as soon as it exceeds this percentage.
 const SCARCE_GARBAGE_PERCENT: u32 = 5;
 
+/// An idle store rewrites value files until they have at most this percentage of garbage. They then
+/// take `1 / (1 - 0.2) = 1.25` times their live bytes. A lower value would rewrite more than four
+/// bytes for each byte that it frees.
+const IDLE_GARBAGE_PERCENT: u32 = 20;
+
 /// A rewrite of several value files keeps at most this many bytes. Its inputs take space until it
 /// ends, so short rewrites keep the store smaller.
 const REWRITE_LEN_MAX: usize = 16 << 20;
@@ -85,7 +90,9 @@ impl Scheduler {
         let mut values = |range_locks: &mut RangeLocks| {
             let is_disk_full = std::mem::take(&mut self.is_disk_full);
             let size = if is_disk_full { RewriteSize::Minimal } else { RewriteSize::Normal };
-            range_locks.admit(shape, rewrite_values(version, options, size))
+            let garbage_percent_max = tolerated_garbage_percent(load, options);
+            let options = Options { garbage_percent_max, ..options.clone() };
+            range_locks.admit(shape, rewrite_values(version, &options, size))
         };
         let task = if self.is_values_turn {
             values(&mut range_locks).or_else(|| tables(&mut range_locks))
@@ -101,6 +108,23 @@ impl Scheduler {
             return task;
         }
         range_locks.admit(shape, pick_for_space(version, options, &range_locks))
+    }
+}
+
+/// Returns the percentage of garbage above which value files are rewritten.
+fn tolerated_garbage_percent(load: Load, options: &Options) -> u32 {
+    let percent = options.garbage_percent_max;
+    if load.is_short_of_space {
+        // `pick_for_space` goes further, with rewrites that need less room.
+        percent
+    } else if load.is_idle {
+        percent.min(IDLE_GARBAGE_PERCENT)
+    } else if options.compaction_rate.is_some() {
+        // The limit on the rate gives way at `percent`. A rewrite that started only there would
+        // never be paced.
+        percent - percent / 8
+    } else {
+        percent
     }
 }
 

@@ -27,6 +27,10 @@ const CAPACITY_DIVISOR: u64 = 10;
 /// The write rate is measured over at least this time.
 pub(crate) const WINDOW: Duration = Duration::from_secs(1);
 
+/// A store is idle while it takes at most this many bytes per second. The limit is above 0 because
+/// few stores are never written: replicas log entries of their own, and keys expire.
+const IDLE_WRITE_RATE_MAX: u64 = 16 << 10;
+
 /// The capacity is a moving average, `bytes / time` over past slices. Both sums are halved whenever
 /// the time reaches this value, so that recent slices count most.
 const WORK_HALF_LIFE: Duration = Duration::from_secs(4);
@@ -72,9 +76,14 @@ impl Speed {
         per_second(self.work.0, self.work.1).saturating_mul(threads as u64)
     }
 
+    /// Returns whether the store was idle at the last call of [`size_ratio`](Self::size_ratio).
+    pub(crate) fn is_idle(&self) -> bool {
+        self.write_rate.is_some_and(|rate| rate <= IDLE_WRITE_RATE_MAX)
+    }
+
     /// Returns the size ratio, in percent. `written` is the running total of the bytes written to
-    /// memtables.
-    pub(crate) fn size_ratio(&mut self, now: Duration, written: u64, threads: usize) -> u64 {
+    /// memtables, and `capacity` is the bytes per second that compaction may count on.
+    pub(crate) fn size_ratio(&mut self, now: Duration, written: u64, capacity: u64) -> u64 {
         let (start, written_before) = self.window;
         let elapsed = now.saturating_sub(start);
         if elapsed >= WINDOW {
@@ -90,7 +99,7 @@ impl Speed {
         // During the first window the store counts as busy, so that a program that opens it only
         // for a moment does not start such a merge either.
         let Some(rate) = self.write_rate else { return SIZE_RATIO_MIN };
-        let ratio = self.capacity(threads).saturating_mul(100 / CAPACITY_DIVISOR) / rate.max(1);
+        let ratio = capacity.saturating_mul(100 / CAPACITY_DIVISOR) / rate.max(1);
         ratio.clamp(SIZE_RATIO_MIN, SIZE_RATIO_MAX)
     }
 }
@@ -147,11 +156,10 @@ mod tests {
     #[test]
     fn levels_are_merged_lazily_under_load_and_eagerly_soon_after_it() {
         let mut speed = Speed::new(Duration::ZERO);
-        let mut ratio = |second, mib: u64| speed.size_ratio(WINDOW * second, mib * MIB, 2);
+        let mut ratio = |second, mib: u64| speed.size_ratio(WINDOW * second, mib * MIB, 200 * MIB);
 
-        // The capacity is the initial 100 MiB/s for each of two threads. Writes run at 40 MiB/s,
-        // stop for three seconds, and resume. In the pause, the rate decays to 10 and then
-        // 2.5 MiB/s.
+        // Writes run at 40 MiB/s, stop for three seconds, and resume. In the pause, the rate decays
+        // to 10 and then 2.5 MiB/s.
         assert_eq!([ratio(0, 0), ratio(1, 40), ratio(2, 80)], [SIZE_RATIO_MIN; 3]);
         assert_eq!([ratio(3, 80), ratio(4, 80), ratio(5, 80)], [200, 800, SIZE_RATIO_MAX]);
         assert_eq!(ratio(6, 120), SIZE_RATIO_MIN);

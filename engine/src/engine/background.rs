@@ -16,7 +16,7 @@
 //! Table writes and WAL syncs share the disk, so the jobs pause as the disk's [I/O
 //! budget](strandline_disk::IoBudget) requires. They stop pausing once the backlog is
 //! [urgent](backpressure::is_urgent), long before writers would have to stop. A thread that runs a
-//! slice outside a job never pauses.
+//! slice outside a job never pauses for that budget.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -310,12 +310,19 @@ impl Background {
         }
 
         let offers = self.tree.work_offers();
+        let had_pause = self.tree.compaction_pause().is_some();
         let next = self.paced(pace, || self.tree.compact_in(worker, None, SLICE_LEN));
 
         // The slice may have created parts, released a key range or installed tables. Each of these
         // can give the sleeping workers something to do.
         if self.tree.work_offers() != offers {
             self.wake_compactions();
+        }
+
+        // Nothing wakes the job at the end of a pause, which may even have ended since the slice.
+        let pause = self.tree.compaction_pause().or(had_pause.then_some(Duration::ZERO));
+        if let (Next::WhenWoken, Some(pause)) = (&next, pause) {
+            return Next::After(pause);
         }
 
         // The picker merges levels more eagerly as writes slow down, by raising the size ratio (see

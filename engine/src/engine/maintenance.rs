@@ -11,7 +11,10 @@ use strandline_wal::{Lsn, Wal};
 use crate::compaction::picker::ManualCompaction;
 use crate::table::{TableId, needs_recompression};
 use crate::types::key::FullRange;
-use crate::{Engine, Error, Index, KeyspaceId, RESTORING_FILE, Range, Result, log_dir, state_dir};
+use crate::{
+    CancelToken, Engine, Error, Index, KeyspaceId, RESTORING_FILE, Range, Result, log_dir,
+    state_dir,
+};
 
 impl Engine {
     /// Flushes the store and writes a copy of it to `dir` on `disk`, with a new, empty WAL that is
@@ -65,17 +68,45 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// If the disk is full or fails, or if a table is corrupt.
+    /// If the disk is full or fails, or if a table is corrupt. [`Error::Cancelled`] after
+    /// [`cancel_manual_compactions`](Engine::cancel_manual_compactions).
     pub fn compact_range(&self, keyspace: KeyspaceId, range: &Range) -> Result<()> {
+        self.compact_range_until(keyspace, range, &self.cancel_token())
+    }
+
+    /// Makes the manual compactions that are in progress fail with [`Error::Cancelled`]. It does
+    /// not wait for them, and does not affect later ones.
+    pub fn cancel_manual_compactions(&self) {
+        self.inner.tree.compactions.cancellations.cancel();
+    }
+
+    /// Returns a token that the next [cancellation](Engine::cancel_manual_compactions) cancels.
+    pub fn cancel_token(&self) -> CancelToken {
+        self.inner.tree.compactions.cancellations.token()
+    }
+
+    /// Like [`compact_range`](Engine::compact_range), for a caller whose work has begun earlier,
+    /// when it took the token `cancel`.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`compact_range`](Engine::compact_range).
+    pub fn compact_range_until(
+        &self,
+        keyspace: KeyspaceId,
+        range: &Range,
+        cancel: &CancelToken,
+    ) -> Result<()> {
         // The tables come first. Their compaction removes the value files that hold only garbage,
         // which then need not be read.
-        let mut manual = self.compact_tables(keyspace, range)?;
+        let mut manual = self.compact_tables(keyspace, range, cancel)?;
 
         let tree = &self.inner.tree;
         let wanted = tree.storage.options.compression_of(&manual.range.start);
         let mut files: Vec<_> = tree.state().version.values.tables().cloned().collect();
         files.retain(|file| file.meta().id < manual.first_new_table);
         for file in files {
+            cancel.check()?;
             if needs_recompression(&file, &manual.range, wanted)? {
                 manual.value_files.insert(file.meta().id);
             }
@@ -85,7 +116,12 @@ impl Engine {
     }
 
     /// Flushes the store and compacts the tables of `range`. Returns the request that it has met.
-    fn compact_tables(&self, keyspace: KeyspaceId, range: &Range) -> Result<ManualCompaction> {
+    fn compact_tables(
+        &self,
+        keyspace: KeyspaceId,
+        range: &Range,
+        cancel: &CancelToken,
+    ) -> Result<ManualCompaction> {
         self.flush()?;
         let tree = &self.inner.tree;
         let manual = ManualCompaction {
@@ -94,6 +130,7 @@ impl Engine {
             first_new_table: TableId(tree.storage.next_table.load(Ordering::Relaxed)),
             garbage_percent_max: tree.options.garbage_percent_max,
             value_files: BTreeSet::new(),
+            cancel: cancel.clone(),
         };
         self.compact_manually(&manual)?;
         Ok(manual)
@@ -109,12 +146,13 @@ impl Engine {
     ///
     /// The same as [`compact_range`](Engine::compact_range).
     pub fn free_garbage(&self, keyspaces: &[KeyspaceId]) -> Result<bool> {
+        let cancel = self.cancel_token();
         self.flush()?;
         let before = self.stats().0;
         let tables: u64 = before.levels.iter().map(|level| level.bytes).sum();
         if before.obsolete_bytes > tables / 100 {
             for keyspace in keyspaces {
-                self.compact_tables(*keyspace, &Range::all())?;
+                self.compact_tables(*keyspace, &Range::all(), &cancel)?;
             }
         }
 
@@ -130,6 +168,7 @@ impl Engine {
                 first_new_table: TableId(0),
                 garbage_percent_max: (percent - 1).max(1),
                 value_files: BTreeSet::new(),
+                cancel,
             })?;
         }
         Ok(self.stats().0.stored_bytes() < before.stored_bytes())

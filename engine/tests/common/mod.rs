@@ -10,6 +10,7 @@ pub(crate) mod failed_flush;
 pub(crate) mod full_disk;
 pub(crate) mod ingestion;
 pub(crate) mod no_links;
+pub(crate) mod paced;
 pub(crate) mod sustained;
 pub(crate) mod writers;
 

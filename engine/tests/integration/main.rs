@@ -8,6 +8,7 @@ mod common;
 mod keyspace_options;
 mod large_stores;
 mod moving;
+mod pacing;
 mod regressions;
 mod resources;
 mod scrub;

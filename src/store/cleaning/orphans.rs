@@ -263,9 +263,14 @@ pub(super) fn step(writer: &Writer) -> bool {
 }
 
 /// Runs a whole lap now, without needing credit. `Keyspace::compact_range` calls this.
-pub(crate) fn run(writer: &Writer, keyspace: KeyspaceId) -> Result<()> {
+pub(crate) fn run(
+    writer: &Writer,
+    keyspace: KeyspaceId,
+    cancel: &engine::CancelToken,
+) -> Result<()> {
     let mut lap = Lap { on_conflict: OnConflict::Wait, ..Lap::new(keyspace) };
     while lap.rest.is_some() {
+        cancel.check()?;
         let appended = lap.advance(writer, STEP_ROWS, &mut Counts::default())?;
         match appended.map(|appended| writer.finish(appended)) {
             // Somebody has put one of the keys again. The other rows wait for a later lap.

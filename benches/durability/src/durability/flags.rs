@@ -26,6 +26,9 @@ pub(super) struct StoreArgs {
     /// The size at which a memtable is flushed. The default is 64.
     #[arg(long, value_name = "N", value_parser = size(1, 2048))]
     memtable_mib: Option<usize>,
+    /// The limit on compaction, in MiB per second. It gives way when writers would be slowed down.
+    #[arg(long, value_name = "N", value_parser = size(1, 1 << 20))]
+    compaction_mib_per_second: Option<usize>,
     /// The compression of tables. It gains nothing without --compressible-percent.
     #[arg(long, value_name = "NAME")]
     compression: Option<Codec>,
@@ -49,6 +52,9 @@ impl StoreArgs {
         if let Some(mib) = self.memtable_mib {
             options = options.memtable_size(mib << 20);
         }
+        if let Some(mib) = self.compaction_mib_per_second {
+            options = options.compaction_rate((mib as u64) << 20);
+        }
         match self.compression {
             None => options,
             Some(Codec::None) => options.compression("*", Compression::None),
@@ -62,6 +68,7 @@ impl StoreArgs {
         let parts = [
             self.memory_mib.map(|mib| format!("{mib} MiB of memory")),
             self.memtable_mib.map(|mib| format!("memtables of {mib} MiB")),
+            self.compaction_mib_per_second.map(|mib| format!("compaction at {mib} MiB/s")),
             self.compression.map(|codec| format!("compression {codec:?}").to_lowercase()),
         ];
         parts.into_iter().flatten().reduce(|all, part| format!("{all}, {part}"))

@@ -85,8 +85,13 @@ impl Levels {
     }
 
     fn pick(&self, size_ratio: u64, settings: &[&str]) -> String {
-        let mut load =
-            Load { size_ratio, obsolete_cells: 0, is_short_of_space: false, is_mostly_read: false };
+        let mut load = Load {
+            size_ratio,
+            obsolete_cells: 0,
+            is_short_of_space: false,
+            is_mostly_read: false,
+            is_idle: false,
+        };
         for setting in settings {
             match setting.split_once('=') {
                 Some(("obsolete", count)) => load.obsolete_cells = count.parse().unwrap(),

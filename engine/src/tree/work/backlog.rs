@@ -12,6 +12,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use strandline_disk::canary;
+
 use crate::compaction::backpressure::{self, Backlog, PRESSURE_MAX};
 use crate::compaction::picker::Load;
 use crate::compaction::speed::{ReadSurplus, SIZE_RATIO_MIN, Speed};
@@ -133,6 +135,12 @@ impl Tree {
             return backpressure::pressure(&backlog, memtable_size, &self.options);
         }
 
+        self.measure_tables(version, &mut backlog);
+        backpressure::pressure(&backlog, memtable_size, &self.options)
+    }
+
+    /// Fills in the part of `backlog` that only compaction can reduce.
+    fn measure_tables(&self, version: &Version, backlog: &mut Backlog) {
         let merged = self.gauges.level_0_progress.load(Ordering::Relaxed);
         backlog.level_0 = (1000 * version.level_0_runs().len() as u64).saturating_sub(merged);
         backlog.levels = version.levels_in_use();
@@ -143,7 +151,27 @@ impl Tree {
             backlog.tables = self.gauges.table_usage(version);
             backlog.values = version.values.usage();
         }
-        backpressure::pressure(&backlog, memtable_size, &self.options)
+    }
+
+    /// Returns the limit on compaction in bytes per second, unless there is none or it gives way.
+    ///
+    /// It gives way as soon as the backlog of compaction slows writers down, or disk space is
+    /// scarce. The store then works as it would without a limit, and so keeps the same bounds on
+    /// stalls and on space (invariant E17). Full memtables do not count, as flushes are not paced.
+    pub(super) fn compaction_rate(&self) -> Option<u64> {
+        let rate = self.options.compaction_rate?;
+        let mut backlog = Backlog::default();
+        self.measure_tables(&self.state().version, &mut backlog);
+
+        // An overwritten large value counts as garbage only when a merge has dropped its pointer,
+        // and the limit delays that merge. The share of obsolete cells estimates such values.
+        let Backlog { tables, values, .. } = &mut backlog;
+        let overwritten = u128::from(values.live()) * u128::from(tables.garbage);
+        values.garbage += (overwritten / u128::from(tables.bytes.max(1))) as u64;
+
+        let (pressure, _) = backpressure::pressure(&backlog, self.memtable_size(), &self.options);
+        let gives_way = pressure > 0 || self.is_short_of_space();
+        (!gives_way || canary!("engine/pacing-never-gives-way")).then_some(rate)
     }
 
     /// Returns whether the backlog is so large that writers must wait.
@@ -166,7 +194,13 @@ impl Tree {
         let unflushed = (state.active.size() + state.sealed_size()) as u64;
         let written = self.gauges.flushed_memory.load(Ordering::Relaxed) + unflushed;
         let now = self.storage.disk.now();
-        let size_ratio = self.gauges.speed().size_ratio(now, written, self.threads);
+        let mut speed = self.gauges.speed();
+        // A store with a limit on compaction merges as lazily as one on a disk of that speed.
+        let capacity = speed.capacity(self.threads);
+        let capacity = self.options.compaction_rate.map_or(capacity, |rate| rate.min(capacity));
+        let size_ratio = speed.size_ratio(now, written, capacity);
+        let is_idle = speed.is_idle();
+        drop(speed);
 
         // While writers are throttled, the measured rate understates their demand, so the store
         // counts as fully loaded.
@@ -179,6 +213,7 @@ impl Tree {
         Load {
             is_mostly_read: surplus.pays_for(cells, visits, written),
             size_ratio,
+            is_idle,
             obsolete_cells: self.gauges.obsolete_cells(&state.version),
             is_short_of_space: self.gauges.is_short_of_space.load(Ordering::Relaxed),
         }

@@ -10,7 +10,7 @@
 //! 1. Remove obsolete files that no reader uses any more.
 //! 2. Start the task that the scheduler picks. A task that only edits the manifest ends at once.
 //! 3. Run one slice of a part. If the part is then done, install all finished parts that are next
-//!    in key order.
+//!    in key order. Only this step waits for the limit on the rate of compaction.
 //!
 //! The running compactions get slices in turn, so a merge of level 0 never waits for a merge of the
 //! whole store, and cannot starve it either.
@@ -24,6 +24,7 @@ use strandline_disk::canary;
 
 use super::{SLICE_LEN, Worked};
 use crate::compaction::merge::Merge;
+use crate::compaction::pacing::{Cancellations, RateLimit};
 use crate::compaction::picker::{ManualCompaction, Task};
 use crate::compaction::range_locks::{RangeLock, RangeLocks};
 use crate::compaction::scheduler::{Scheduler, pick_manual};
@@ -72,6 +73,8 @@ pub(crate) struct Compactions {
     /// The bytes of replaced tables that readers still held when a wait last timed out. Later parts
     /// do not wait for these again.
     long_held_bytes: AtomicU64,
+    rate_limit: Mutex<RateLimit>,
+    pub(crate) cancellations: Cancellations,
 }
 
 #[derive(Default)]
@@ -96,6 +99,7 @@ struct Conditions {
     /// Rounded down to a whole number, because it varies a little all the time.
     size_ratio: u64,
     is_mostly_read: bool,
+    is_idle: bool,
 }
 
 impl Picking {
@@ -163,6 +167,7 @@ impl Tree {
         wake: impl Fn(),
     ) -> Result<()> {
         let run = || loop {
+            manual.cancel.check().inspect_err(|_| self.abandon_manual_job())?;
             let offers = self.work_offers();
             let worked = self.compact_in(self.workers, Some(manual), SLICE_LEN)?;
             if self.work_offers() != offers {
@@ -183,7 +188,10 @@ impl Tree {
                 return Ok(());
             }
             drop(picking);
-            std::thread::sleep(MANUAL_PAUSE);
+            match self.compaction_pause() {
+                Some(pause) => self.storage.disk.sleep(pause),
+                None => std::thread::sleep(MANUAL_PAUSE),
+            }
         };
 
         self.compactions.picking().manual += 1;
@@ -192,8 +200,28 @@ impl Tree {
         result
     }
 
+    /// Ends the merge that a manual compaction has started, which other threads would otherwise
+    /// finish. If it belongs to a manual compaction that goes on, that one starts it again.
+    fn abandon_manual_job(&self) {
+        // Closing abandons all compactions.
+        let Ok(_guard) = self.storage.lock_for_changes() else { return };
+        let mut picking = self.compactions.picking();
+        if let Some(job) = picking.manual_job.upgrade() {
+            self.end_compaction(&mut picking, &job);
+        }
+    }
+
+    /// Returns how long the running compactions must wait for the limit on their rate before they
+    /// ask again, if at all. That is at most 100 ms.
+    pub(crate) fn compaction_pause(&self) -> Option<Duration> {
+        self.compaction_rate().filter(|_| !self.compactions.running().is_empty())?;
+        let now = self.storage.disk.now();
+        self.compactions.rate_limit.lock().expect(LIST_LOCK).pause(now)
+    }
+
     /// Runs a slice of about `budget` bytes as `worker`, or a task that only edits the manifest. It
-    /// is idle if nothing is due, or if other threads have all parts.
+    /// is idle if nothing is due, if other threads have all parts, or during a
+    /// [pause](Self::compaction_pause).
     pub(crate) fn compact_in(
         &self,
         worker: usize,
@@ -229,10 +257,10 @@ impl Tree {
     }
 
     /// Runs one slice of the next compaction that has a part to spare. If no compaction is
-    /// running, it reads metadata that opening has skipped.
+    /// running or all must pause, it reads metadata that opening has skipped.
     fn run_part(&self, worker: usize, budget: usize) -> Result<Worked> {
         let mut jobs = self.compactions.running();
-        if jobs.is_empty() {
+        if jobs.is_empty() || self.compaction_pause().is_some() {
             // Only a manual compaction uses the worker number `self.workers`. Its caller should not
             // have to wait for this unrelated work.
             let has_read = worker < self.workers && self.load_next_metadata();
@@ -272,6 +300,8 @@ impl Tree {
             }
         };
 
+        let rate = self.compaction_rate();
+        let budget = rate.map_or(budget, |rate| budget.min(RateLimit::slice_len(rate)));
         let progress = match self.timed(|| part.step(budget)) {
             Ok(progress) => progress,
             Err(error) => {
@@ -279,6 +309,12 @@ impl Tree {
                 return Err(error);
             }
         };
+        // Work that is done while the limit gives way is free, or it would delay later work.
+        if let Some(rate) = rate {
+            let now = self.storage.disk.now();
+            self.compactions.rate_limit.lock().expect(LIST_LOCK).charge(now, progress.bytes, rate);
+        }
+
         // Another part has failed and ended the compaction. Returning `Done` would make this thread
         // start the same task again at once.
         if !job.put_back(number, part, worker, progress) {
@@ -470,6 +506,7 @@ impl Tree {
             version: version.number,
             size_ratio: load.size_ratio / 100,
             is_mostly_read: load.is_mostly_read,
+            is_idle: load.is_idle,
         });
         let has_room = running.len() < if is_short { SCARCE_RUNNING_MAX } else { RUNNING_MAX };
 

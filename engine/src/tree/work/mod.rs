@@ -31,8 +31,8 @@ pub(crate) mod flushes;
 /// The outcome of a call of [`Tree::work`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Worked {
-    /// There was nothing to do. That changes only when a memtable is sealed, the log is synced, or
-    /// a view is dropped.
+    /// There was nothing to do. That changes only when a memtable is sealed, the log is synced, a
+    /// view is dropped, or time passes on the disk's clock.
     Idle,
     /// A slice of work was done, and there may be more.
     Done,
