@@ -57,6 +57,8 @@ pub(crate) fn execute(
     tally: &mut Tally,
     announce: &dyn Fn(AimedCrash),
 ) -> std::result::Result<(), Failure> {
+    tally.without_hard_links += u64::from(!program.setup.has_hard_links);
+    tally.paced += u64::from(program.setup.compaction_rate > 0);
     let machine = Machine::new(&program.setup);
     let is_aimed = !matches!(program.aim, Aim::Off);
     let recorder = is_aimed.then(|| Recorder::of_sample(machine.disk(), "these steps"));

@@ -27,6 +27,9 @@ const KEYSPACES: [&str; 5] = [DEFAULT, DEFAULT, DEFAULT, "moons", EXPIRING];
 const LETTERS: [u8; 4] = [b'a', b'b', 0, 0xff];
 /// The chances that an unsynced change survives, in thousandths.
 const CHANCES: [u32; 5] = [0, 100, 500, 900, 1000];
+/// The limits on compaction in bytes per second, where 0 is none. A manual compaction advances the
+/// clock, so at a much lower rate it would let keys expire.
+const COMPACTION_RATES: [u64; 8] = [0, 0, 0, 0, 0, 0, 32 << 10, 1 << 20];
 
 /// The faults that end the process, and those that only fail an operation.
 const CRASHES: &[Fault] = Fault::ALL.split_at(2).0;
@@ -44,8 +47,12 @@ impl Program {
     /// Returns the program for the input of a coverage-guided fuzzer.
     pub fn from_bytes(input: &[u8]) -> Program {
         let mut choices = Choices::new(input);
+        // The high bits of the disk's seed make two more choices.
+        let disk_seed = choices.any::<u16>();
         let setup = Setup {
-            disk_seed: choices.any::<u16>().into(),
+            disk_seed: disk_seed.into(),
+            has_hard_links: disk_seed >> 14 != 1,
+            compaction_rate: COMPACTION_RATES[usize::from(disk_seed >> 11) % 8],
             ignores_fsync: false,
             reorders: choices.any(),
             has_tiny_files: !choices.once_in(5),

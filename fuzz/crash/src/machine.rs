@@ -36,6 +36,7 @@ impl Machine {
     pub(crate) fn new(setup: &Setup) -> Machine {
         let disk = SimulatedDisk::new(setup.disk_seed);
         disk.set_stepped(setup.reorders);
+        disk.set_hard_links(setup.has_hard_links);
         Machine {
             disk,
             options: options(setup),
@@ -205,6 +206,7 @@ pub(crate) fn options(setup: &Setup) -> Options {
     let options = Db::options()
         .durability(setup.durability)
         .memtable_size(setup.memtable_size)
+        .compaction_rate(setup.compaction_rate)
         .retain_commits(setup.retained_commits);
     let options = match setup.prefix_len() {
         0 => options,

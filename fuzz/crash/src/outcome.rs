@@ -106,6 +106,10 @@ pub(crate) fn ensure(holds: bool, message: impl FnOnce() -> String) -> Result {
 /// Counts of what programs have done. Faults count only if they took effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
+    /// Programs on a file system without hard links.
+    pub without_hard_links: u64,
+    /// Programs with a limit on the rate of compaction.
+    pub paced: u64,
     /// Steps that were executed.
     pub steps: u64,
     /// Commits that the store acknowledged.
@@ -144,6 +148,8 @@ pub struct Tally {
 
 impl std::ops::AddAssign for Tally {
     fn add_assign(&mut self, other: Tally) {
+        self.without_hard_links += other.without_hard_links;
+        self.paced += other.paced;
         self.steps += other.steps;
         self.commits += other.commits;
         self.reads += other.reads;

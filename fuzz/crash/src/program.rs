@@ -58,6 +58,9 @@ pub(crate) struct Setup {
     pub commits_async: bool,
     /// Whether the named keyspaces are typed.
     pub has_types: bool,
+    pub has_hard_links: bool,
+    /// The limit on compaction in bytes per second, or 0 for none.
+    pub compaction_rate: u64,
     pub memtable_size: usize,
     /// The number of commits that the store keeps for the change feed.
     pub retained_commits: u64,
@@ -284,6 +287,7 @@ impl Display for Setup {
             out,
             "open a store at level {durability:?} with a memtable of {memtable_size} bytes"
         )?;
+        let paced = format!("compaction at {} bytes per second", self.compaction_rate);
         let traits = [
             (self.has_tiny_files, "tiny files"),
             (!self.has_cache, "no block cache"),
@@ -292,6 +296,8 @@ impl Display for Setup {
             (self.prefix_len() == 1, "keyspace options with prefixes of 1 byte"),
             (self.prefix_len() == 2, "keyspace options with prefixes of 2 bytes"),
             (self.retained_commits > 0, "retained commits"),
+            (self.compaction_rate > 0, &*paced),
+            (!self.has_hard_links, "no hard links"),
             (self.reorders, "reordered writes"),
             (self.ignores_fsync, "on a disk that ignores fsync"),
         ];

@@ -104,7 +104,9 @@ impl Shrinker {
     }
 
     fn simplify_setup(&mut self) -> bool {
-        let changes: [fn(&mut Setup); 7] = [
+        let changes: [fn(&mut Setup); 9] = [
+            |setup| setup.has_hard_links = true,
+            |setup| setup.compaction_rate = 0,
             |setup| setup.has_cache = true,
             |setup| setup.commits_async = false,
             |setup| setup.has_types = false,

@@ -109,9 +109,11 @@ pub(super) fn restore_to(disk: &SimulatedDisk, archive: &Archive, point: &Point)
     restored.or_fail("restore")
 }
 
-/// Returns an empty disk with the clock of `other`, so that the same keys have expired.
+/// Returns an empty disk of the same kind as `other`. It also has the same time, so that the same
+/// keys have expired.
 pub(super) fn empty_disk(other: &SimulatedDisk) -> Arc<SimulatedDisk> {
     let disk = SimulatedDisk::new(other.operations());
     disk.advance_clock(other.now());
+    disk.set_hard_links(other.has_hard_links());
     disk
 }

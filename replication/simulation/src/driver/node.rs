@@ -175,10 +175,10 @@ impl<S: Scenario> Process<S> {
 }
 
 impl<S: Scenario> Node<S> {
-    /// Creates a stopped node with an empty disk.
+    /// Creates a stopped node with an empty disk. In one run of eight, no disk has hard links.
     pub(super) fn new(id: S::Address, swarm: &Swarm) -> Self {
         let mut random = swarm.stream(&format!("node {id}"));
-        let disk = new_disk(random.next_u64());
+        let disk = new_disk(random.next_u64(), !swarm.stream("hard links").chance(125));
         let spread = swarm.clock_spread();
         // 1000 is true time. The rates are spread evenly around it.
         let rate = 1000 - spread / 2 + random.below(spread + 1);
@@ -345,7 +345,7 @@ impl<S: Scenario> Node<S> {
     /// Cuts the power and swaps in an empty disk.
     pub fn wipe(&mut self) {
         self.crash(Fault::PowerCut);
-        self.disk = new_disk(self.random.next_u64());
+        self.disk = new_disk(self.random.next_u64(), self.disk.has_hard_links());
         self.health.is_corrupt = true;
         self.health.is_blank = true;
     }
@@ -392,8 +392,9 @@ pub struct DiskUse {
     pub(super) syncs: u64,
 }
 
-fn new_disk(seed: u64) -> Arc<SimulatedDisk> {
+fn new_disk(seed: u64, has_hard_links: bool) -> Arc<SimulatedDisk> {
     let disk = SimulatedDisk::new(seed);
+    disk.set_hard_links(has_hard_links);
     // Durable writes stay in flight until an event of the simulation completes them.
     disk.set_stepped(true);
     disk
