@@ -76,6 +76,11 @@ pub enum Error {
         /// The oldest position after which a feed can start.
         oldest: Position,
     },
+    /// [`erase_deleted`](crate::Db::erase_deleted) had to leave a file that may hold a deleted value.
+    /// Call it again once the holder has let go.
+    #[error("deleted values may still be on disk, because {0}")]
+    NotErased(Holder),
+
     /// The directory holds no store, and the [options](crate::Options::create) forbid creating one.
     #[error("there is no store in {}", path.display())]
     NotFound {
@@ -168,6 +173,47 @@ impl Error {
                 | Error::Command(CommandError::NoMachine)
         )
     }
+}
+
+/// The reason why [`erase_deleted`](crate::Db::erase_deleted) could not remove a file.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Holder {
+    /// A snapshot, iterator, cursor or transaction reads tables that the call has replaced.
+    #[error(
+        "an open snapshot, iterator, cursor or transaction reads them; drop it, and call again"
+    )]
+    Snapshot,
+    /// The WAL has such a value in a commit that [`retain_commits`](crate::Options::retain_commits)
+    /// keeps for the change feed.
+    #[error(
+        "the change feed needs the commits after position {erased_through}; call again when \
+         later ones have replaced them, or lower `retain_commits`"
+    )]
+    ChangeFeed {
+        /// The values that were deleted up to this position are erased nevertheless.
+        erased_through: Position,
+    },
+    /// A backup, a checkpoint or a snapshot for another replica is being made, or an archiver has
+    /// yet to copy the WAL.
+    #[error(
+        "a backup, an archiver, a checkpoint or a snapshot for another replica is copying them; \
+         call again when it has finished"
+    )]
+    Backup,
+    /// An ingestion or a copy of a keyspace is unfinished, possibly on a node that is down.
+    #[error(
+        "an ingestion or a copy of a keyspace is unfinished; call again when it has ended, or when \
+         its node has been restarted or removed"
+    )]
+    Ingestion,
+    /// The store does not use this file or directory, but cannot remove it.
+    #[error(
+        "of {}; if a repair has set it aside, remove it yourself; otherwise wait for ingestions and \
+         snapshot transfers to end, or reopen the store",
+        .0.display()
+    )]
+    File(PathBuf),
 }
 
 /// The reason why a command of a `Machine` has had no effect.

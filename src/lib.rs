@@ -53,6 +53,7 @@
 //! | write any amount of data atomically | [`Db::ingest`] |
 //! | migrate data | [`Db::rename_keyspace`], [`Db::swap_keyspaces`], [`Db::copy_keyspace`] |
 //! | delete many keys | [`Keyspace::delete_range`], [`Db::drop_keyspace`] |
+//! | remove deleted values from the disk | [`Db::erase_deleted`] |
 //! | copy a store | [`Db::checkpoint`] |
 //! | read from another process | [`Options::read_only`], [`Db::catch_up`] |
 //! | let keys expire | [`Db::expiring_keyspace`] |
@@ -103,7 +104,7 @@ pub mod testing;
 pub use bulk::ingest::Ingestion;
 pub use changes::{Change, ChangeFeed, Commit, Position};
 pub use db::Db;
-pub use error::{CommandError, Error, Result, StorageError};
+pub use error::{CommandError, Error, Holder, Result, StorageError};
 pub use handles::async_iter::AsyncIter;
 pub use handles::batch::Batch;
 pub use handles::cursor::Cursor;

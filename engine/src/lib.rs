@@ -42,6 +42,7 @@ mod value;
 pub use compaction::pacing::CancelToken;
 pub use compaction::sorter::IngestionSize;
 pub use engine::changes::Changes;
+pub use engine::erasure::{Erasure, TableHolder};
 pub use engine::ingest::{TableIngestion, may_name_tables};
 pub use engine::log_hold::LogHold;
 pub use engine::space::{GrowthCheck, with_reserve};

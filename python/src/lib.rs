@@ -67,6 +67,7 @@ impl From<Failure> for PyErr {
             Error::NotFound { .. } => return PyFileNotFoundError::new_err(error.to_string()),
             Error::WrongType { .. } => return PyValueError::new_err(error.to_string()),
             Error::ChangesTrimmed { .. } => "ChangesTrimmedError",
+            Error::NotErased(_) => "NotErasedError",
             Error::Conflict => "ConflictError",
             Error::Closed | Error::KeyspaceDropped { .. } | Error::Removed { .. } => "ClosedError",
             Error::Forked => "ForkedError",
@@ -450,6 +451,10 @@ impl Store {
 
     fn sync(&self, py: Python<'_>) -> Result<()> {
         run(py, || self.db.sync())
+    }
+
+    fn erase_deleted(&self, py: Python<'_>) -> Result<()> {
+        self.call(py, |db| db.erase_deleted())
     }
 
     fn checkpoint(&self, py: Python<'_>, path: PathBuf) -> Result<()> {

@@ -28,6 +28,7 @@ from .errors import (
     IncompatibleError,
     LockedError,
     NestedTransactionError,
+    NotErasedError,
     ReadOnlyError,
     StorageError,
     UnavailableError,
@@ -38,8 +39,8 @@ __all__ = [
     "open", "restore", "Batch", "Change", "Commit", "Cursor", "Db", "Feed", "Keyspace", "KeyspaceOptions", "Node",
     "Recovery", "Snapshot", "Transaction",
     "BackupError", "ChangesTrimmedError", "ClosedError", "ConflictError", "CorruptionError", "DiskFullError", "Error",
-    "ForkedError", "IncompatibleError", "LockedError", "NestedTransactionError", "ReadOnlyError", "StorageError",
-    "UnavailableError", "UnknownOutcomeError",
+    "ForkedError", "IncompatibleError", "LockedError", "NestedTransactionError", "NotErasedError", "ReadOnlyError",
+    "StorageError", "UnavailableError", "UnknownOutcomeError",
 ]  # fmt: skip
 
 _T = TypeVar("_T")
@@ -473,6 +474,14 @@ class Db(Keyspace):
 
     def drop_keyspace(self, keyspace: Keyspace) -> None:
         self._source.drop_keyspace(self._on(keyspace)._keyspace)
+
+    def erase_deleted(self) -> None:
+        """Removes from this node's files every value that was deleted, overwritten or expired before the call.
+
+        It rewrites all tables. It raises `NotErasedError` if a snapshot, an iterator, a backup or the change feed
+        still needs such a value. Deleted keys, backups and checkpoints remain.
+        """
+        self._source.erase_deleted()
 
     def checkpoint(self, path: str | PathLike[str]) -> None:
         """Writes a consistent copy of the store to an empty directory."""

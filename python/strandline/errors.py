@@ -53,6 +53,10 @@ class ChangesTrimmedError(Error):
     """The commits that a feed needs are gone. Start again from a snapshot, and raise `retain_commits`."""
 
 
+class NotErasedError(Error):
+    """`erase_deleted` had to leave a file that may hold a deleted value. The message names its holder."""
+
+
 class BackupError(Error):
     """A backup or a restore has failed."""
 

@@ -4,6 +4,7 @@ import copy
 import multiprocessing
 import operator
 import os
+import pathlib
 import pickle
 import shelve
 import shutil
@@ -101,6 +102,21 @@ class Store(Case):
         db.checkpoint(self.directory())
         self.assertGreater(raw.estimate_size(), 2 * db.estimate_size())
         self.assertRaises(ValueError, self.open, keyspaces={"raw": strandline.KeyspaceOptions("gzip")})
+
+    def test_a_deleted_value_is_erased_unless_the_feed_needs_it(self):
+        for retained in [0, 10]:
+            path = self.directory()
+            db = self.open(path, retain_commits=retained)
+            db[b"key"] = secret = os.urandom(32)
+            del db[b"key"]
+            if retained:
+                self.assertRaisesRegex(strandline.NotErasedError, "change feed", db.erase_deleted)
+            else:
+                db.erase_deleted()
+
+            db.close()
+            files = [file for file in pathlib.Path(path).rglob("*") if file.is_file()]
+            self.assertEqual(any(secret in file.read_bytes() for file in files), retained > 0)
 
     def test_a_block_commits_unless_it_raises(self):
         db = self.open()

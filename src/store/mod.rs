@@ -95,6 +95,8 @@ pub(crate) struct Store {
     /// Holds one item for each [`RetryPermit`].
     retries: (async_channel::Sender<()>, async_channel::Receiver<()>),
     clock: ClockWatch,
+    /// Held while deleted values are being erased.
+    erasure_turn: Mutex<()>,
     /// The last position that a local store has recovered, if it had not been closed.
     recovered: Option<Position>,
 }
@@ -159,12 +161,17 @@ impl Store {
             is_purging: AtomicBool::new(false),
             retries: async_channel::bounded(RETRY_THREADS_MAX),
             clock: ClockWatch::default(),
+            erasure_turn: Mutex::default(),
             recovered,
         })
     }
 
     pub(crate) fn lifecycle(&self) -> &Arc<Lifecycle> {
         &self.lifecycle
+    }
+
+    pub(crate) fn erasure_turn(&self) -> &Mutex<()> {
+        &self.erasure_turn
     }
 
     pub(crate) fn losses(&self) -> &Arc<Losses> {
@@ -416,7 +423,6 @@ impl Store {
         self.is_simulated.then_some(&self.disk)
     }
 
-    #[cfg_attr(not(feature = "backup"), expect(dead_code))]
     pub(crate) fn location(&self) -> (&dyn Disk, &Path) {
         (&*self.disk, &self.dir)
     }

@@ -11,6 +11,7 @@ mod crash_test;
 mod damage;
 mod directory;
 mod earlier_versions;
+mod erasure;
 mod follower;
 mod forming;
 mod full_disk;

@@ -54,6 +54,7 @@ mod wal;
 mod write;
 
 pub use driver::DurableHook;
+pub use driver::erasure::Erasure;
 pub use driver::scrub_state::Corruption;
 pub use format::segment::{SegmentHeader, SegmentId};
 pub use format::watermark::WATERMARK_FILE;

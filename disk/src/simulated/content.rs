@@ -42,6 +42,8 @@ pub(super) struct Content {
     pub(super) operation: u64,
     /// The number of open handles and in-flight writes. They keep an unlinked file alive.
     pub(super) users: usize,
+    /// Whether a power cut has kept an unsynced increase of its length.
+    pub(super) may_show_free_blocks: bool,
 }
 
 impl Content {
@@ -159,7 +161,8 @@ impl Content {
         // `len` is the length that survives. `reach` is the largest length that the unsynced
         // effects can give the file. The sectors between the two first get zeros or garbage, then
         // the surviving effects are applied, and finally the file is cut to `len`.
-        let mut len = self.durable.len();
+        let synced_len = self.durable.len();
+        let mut len = synced_len;
         let reach = self.unsynced.iter().fold(len, |reach, (_, effect)| match effect {
             Effect::Length(len) => reach.max(*len),
             Effect::Write { offset, bytes } => reach.max(offset + bytes.len()),
@@ -196,6 +199,7 @@ impl Content {
             }
         }
 
+        self.may_show_free_blocks |= len > synced_len;
         self.durable.resize(len);
         self.cache = self.durable.clone();
     }

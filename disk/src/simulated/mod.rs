@@ -138,6 +138,9 @@ pub struct FileReport {
     pub durable_len: Option<u64>,
     /// The number of written sectors that are not durable yet.
     pub unsynced_sectors: usize,
+    /// Whether a power cut has made the file longer than it was synced, so that it may show the
+    /// contents of a deleted file.
+    pub may_show_free_blocks: bool,
 }
 
 /// Crashes and planned faults.
@@ -521,6 +524,7 @@ impl SimulatedDisk {
                 len: to_u64(content.cache().len()),
                 durable_len: is_durable.then(|| to_u64(content.durable().len())),
                 unsynced_sectors: content.unsynced_sectors(),
+                may_show_free_blocks: content.may_show_free_blocks,
             }
         });
         reports.collect()

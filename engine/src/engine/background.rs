@@ -65,7 +65,9 @@ pub(crate) struct Background {
     kept: AtomicU64,
     pub(crate) holds: LogHolds,
     /// The number of most recent durable entries that are retained as well.
-    retained_entries: u64,
+    pub(super) retained_entries: u64,
+    /// The index before which an erasure asks a replica to trim its WAL, or 0.
+    pub(super) erased_before: AtomicU64,
     /// Set when the store starts to close.
     is_closing: AtomicBool,
     /// Whether the first flush job should sync the WAL. Entries at level `Memory` that are held
@@ -139,6 +141,7 @@ impl Background {
             kept,
             holds,
             retained_entries,
+            erased_before: AtomicU64::new(0),
             is_closing: AtomicBool::new(false),
             is_sync_due: AtomicBool::new(false),
             state: Mutex::default(),

@@ -306,6 +306,14 @@ impl Committer {
         applier.reader = Some(wal.reader(Lsn(self.tree.applied().0 + 1)));
     }
 
+    /// Unpins the segment of a reader that is between two reads, from any thread.
+    pub(crate) fn unpin_reader(&self, wal: &Wal) {
+        let mut applier = self.lock();
+        if applier.reader.is_some() && applier.unfinished.is_none() {
+            applier.reader = Some(wal.reader(Lsn(self.tree.applied().0 + 1)));
+        }
+    }
+
     /// Applies every durable entry, for the WAL's durability hook. Returns whether a memtable was
     /// sealed.
     ///

@@ -174,7 +174,7 @@ impl Engine {
         Ok(self.stats().0.stored_bytes() < before.stored_bytes())
     }
 
-    fn compact_manually(&self, manual: &ManualCompaction) -> Result<()> {
+    pub(super) fn compact_manually(&self, manual: &ManualCompaction) -> Result<()> {
         let tree = &self.inner.tree;
         let compacted = tree.compact_manually(manual, || self.inner.background.wake_all());
         self.inner.background.wake();

@@ -33,6 +33,7 @@ mod background;
 pub(crate) mod changes;
 mod commit;
 mod driver;
+pub(crate) mod erasure;
 pub(crate) mod ingest;
 pub(crate) mod log_hold;
 mod maintenance;

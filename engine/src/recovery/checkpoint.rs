@@ -42,6 +42,7 @@ pub struct Checkpoint {
     last_read: Mutex<Option<Verified>>,
     index: Index,
     machine_state: Vec<u8>,
+    _counted: Arc<()>,
 }
 
 /// A file of a checkpoint.
@@ -183,6 +184,7 @@ impl Tree {
             last_read: Mutex::default(),
             index: contents.flushed,
             machine_state: contents.machine_state.clone(),
+            _counted: Arc::clone(&self.checkpoints),
         }
     }
 

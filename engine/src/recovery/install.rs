@@ -312,6 +312,7 @@ impl Tree {
         install.is_owned_by_tree.store(true, Ordering::Relaxed);
         self.install(edit, &tables, |state| {
             self.is_restoring.store(true, Ordering::Release);
+            self.installs.fetch_add(1, Ordering::AcqRel);
             state.active = self.new_memtable();
             *next_memtable = None;
             // Everything in memory describes the old state. It is replaced together with the

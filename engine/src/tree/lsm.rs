@@ -107,6 +107,10 @@ pub struct Tree {
     /// The flushed index that is known to be durable in the manifest. It can be 0 after opening on
     /// a full disk, until the first edit.
     pub(crate) confirmed: AtomicU64,
+    /// Each [`Checkpoint`](crate::Checkpoint) holds a reference, which counts them.
+    pub(crate) checkpoints: Arc<()>,
+    /// The number of checkpoints that have replaced the state.
+    pub(crate) installs: AtomicU64,
     /// Whether a checkpoint's rows are visible before the state machine has restored its state.
     pub(crate) is_restoring: AtomicBool,
     /// Whether the entry that is being applied ingests data.
@@ -290,6 +294,8 @@ impl Tree {
             counters: Mutex::new(Stats { manifest: manifest.number(), ..Stats::default() }),
             manifest: Mutex::new(manifest),
             confirmed: AtomicU64::new(confirmed.0),
+            checkpoints: Arc::default(),
+            installs: AtomicU64::new(0),
             is_restoring: AtomicBool::new(false),
             is_ingesting: AtomicBool::new(false),
             is_ingestion_postponed: AtomicBool::new(false),

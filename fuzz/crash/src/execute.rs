@@ -15,8 +15,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use strandline::{
-    AsKey, AsValue, Batch, Change, Db, Durability, Error, KeyType, Position, Readable, Snapshot,
-    Transaction, ValueType,
+    AsKey, AsValue, Batch, Change, Db, Durability, Error, Holder, KeyType, Position, Readable,
+    Snapshot, Transaction, ValueType,
 };
 use strandline_disk::simulated::{Fault, Survival};
 
@@ -26,6 +26,7 @@ use crate::handle::{Handle, decode, with};
 use crate::machine::{Machine, STORE};
 use crate::model::{Model, Pairs, State, Version, mismatch};
 use crate::outcome::{Failure, FailureKind, Result, Stop, Tally, ensure};
+use crate::planted::Marks;
 use crate::program::{
     Corruption, DEFAULT, EXPIRING, Edit, Filler, Place, Planned, Program, Range, Setup, Step,
     TWINS, Write, bounds, quoted,
@@ -75,6 +76,8 @@ pub(crate) fn execute(
         reader: None,
         internal_commits: BTreeSet::new(),
         checkpoints: Vec::new(),
+        erased: Marks::default(),
+        interrupted_erasure: None,
         had_power_cut: false,
         has_reported_corruption: false,
         tally,
@@ -112,6 +115,10 @@ struct Runner<'a> {
     internal_commits: BTreeSet<u64>,
     /// The expected contents of each checkpoint, and whether it was completed.
     checkpoints: Vec<(Rc<Version>, bool)>,
+    /// The values that the last successful erasure has covered.
+    erased: Marks,
+    /// The number of planted values, if a crash has interrupted their erasure.
+    interrupted_erasure: Option<u64>,
     /// Whether the power was cut since the store was last compared with the model.
     had_power_cut: bool,
     has_reported_corruption: bool,
@@ -140,6 +147,19 @@ impl Runner<'_> {
             if self.machine.disk().is_down() || self.model.is_uncertain() {
                 self.recover(&[])?;
             }
+
+            // Like a careful application, repeat an erasure that a crash has interrupted.
+            if let Some((planted, db)) = self.interrupted_erasure.take().zip(self.db.clone()) {
+                self.machine.disk().clear_faults();
+                let outcome = self.erase(&db, planted);
+                drop(db);
+                self.tolerate(outcome)?;
+                self.end_call(None);
+                self.interrupted_erasure = None;
+                if self.model.is_uncertain() {
+                    self.recover(&[])?;
+                }
+            }
         }
 
         // End with a power cut, so that the durability of the last steps is checked too.
@@ -164,6 +184,7 @@ impl Runner<'_> {
     /// Returns the check that the store must pass after a crash at this moment.
     fn promise(&self) -> ExpectedStore {
         ExpectedStore::new(self.setup, self.model.clone(), self.had_power_cut)
+            .without(self.erased.clone())
     }
 
     /// Ends a call to the store, and gives the recorder the checks for crashes during it and after
@@ -222,6 +243,7 @@ impl Runner<'_> {
             Step::Sync => db.sync().map(|()| self.model.sync())?,
             Step::Compact { keyspace, range } => self.compact(&db, keyspace, range)?,
             Step::Checkpoint => self.checkpoint(&db)?,
+            Step::Erase { planted } => self.erase(&db, *planted)?,
             Step::Reopen => {
                 self.close(db)?;
                 self.recover(&[])?;
@@ -303,6 +325,7 @@ impl Runner<'_> {
 
     fn open_and_compare(&mut self) -> Result {
         assert!(self.db.is_none(), "the previous store would still hold the directory");
+        self.erased.check_absent(self.machine.disk())?;
         let db = self.machine.open(STORE)?;
         // Corruption in the journal of unsynced writes looks like the effect of a power cut.
         let may_lose_unsynced = self.had_power_cut || self.machine.is_corrupt();
@@ -383,6 +406,45 @@ impl Runner<'_> {
         self.machine.disk().set_capacity(None);
         self.close(db)?;
         self.recover(&[])
+    }
+
+    /// Erases the deleted values. They must then be gone, also after a power cut.
+    fn erase(&mut self, db: &Db, planted: u64) -> Result {
+        let began = self.machine.disk().operations();
+        let mut outcome = db.erase_deleted();
+        if matches!(outcome, Err(Error::NotErased(Holder::Snapshot))) && !self.snapshots.is_empty()
+        {
+            self.snapshots.clear();
+            outcome = db.erase_deleted();
+        }
+        self.interrupted_erasure = self.machine.disk().is_down().then_some(planted);
+
+        let is_explained = match &outcome {
+            Err(Error::NotErased(Holder::ChangeFeed { .. })) => self.setup.retained_commits > 0,
+            // A failed removal or sync leaves a file until the store is reopened.
+            Err(Error::NotErased(Holder::File(_) | Holder::Backup)) => {
+                self.machine.had_faults() || self.machine.is_corrupt()
+            }
+            _ => false,
+        };
+        self.record_commits(db, None, if is_explained { Ok(()) } else { outcome.clone() })?;
+
+        self.erased = match outcome {
+            Ok(()) => Marks::deleted(planted, self.model.state()),
+            Err(Error::NotErased(Holder::ChangeFeed { erased_through })) => {
+                self.erased.and_deleted_through(planted, &self.model, erased_through.0)
+            }
+            Err(_) => return Ok(()),
+        };
+        self.model.sync();
+        self.erased.check_absent(self.machine.disk())?;
+        // The second power cut keeps the unsynced writes from before the call.
+        for first_lost in [0, began + 1] {
+            let copy = self.machine.disk().fork(began);
+            copy.power_cut_losing(first_lost..u64::MAX);
+            self.erased.check_absent(&copy)?;
+        }
+        Ok(())
     }
 
     fn checkpoint(&mut self, db: &Db) -> Result {

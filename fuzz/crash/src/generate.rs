@@ -10,6 +10,7 @@ use strandline::Durability;
 use strandline_disk::simulated::{Fault, Random, Survival};
 
 use crate::Choices;
+use crate::planted::SEED_BASE;
 use crate::program::{
     Corruption, CorruptionKind, DEFAULT, EXPIRING, Edit, Filler, Place, Planned, Program, Range,
     Setup, Step, TTLS, Write,
@@ -71,12 +72,19 @@ impl Program {
             // The reserve of a volume of a few MiB is too small for segments of the default size.
             may_fill_volume: choices.once_in(16) && setup.has_tiny_files,
             values: 0,
+            seed_base: if setup.erases() { SEED_BASE } else { 0 },
             choices,
         };
 
         let mut steps = Vec::new();
         while !generator.choices.is_empty() && steps.len() < STEPS_MAX {
-            steps.push(generator.step());
+            let step = generator.step();
+            // An erasure after a planned fault is hit by it.
+            let may_erase = matches!(step, Step::Sync | Step::Compact { .. } | Step::Plan(_));
+            steps.push(step);
+            if setup.erases() && may_erase {
+                steps.push(Step::Erase { planted: generator.values });
+            }
         }
         Program { setup, first_fault: None, steps, aim: Aim::Off }
     }
@@ -92,6 +100,7 @@ struct Generator<'a> {
     may_fill_volume: bool,
     /// The number of values so far. It seeds the next value, so that a stale one is noticed.
     values: u64,
+    seed_base: u64,
 }
 
 impl Generator<'_> {
@@ -205,7 +214,7 @@ impl Generator<'_> {
         // Values of 1 KiB go to value files, and those of 4 KiB span blocks of the WAL.
         let unit = self.choices.pick(&[0, 1, 1, 1, 8, 8, 30, 120]);
         self.values += 1;
-        Filler { len: unit * self.choices.below(80), seed: self.values }
+        Filler { len: unit * self.choices.below(80), seed: self.seed_base + self.values }
     }
 
     fn keyspace(&mut self) -> &'static str {

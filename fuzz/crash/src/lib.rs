@@ -34,6 +34,7 @@ mod handle;
 mod machine;
 mod model;
 mod outcome;
+mod planted;
 mod program;
 mod shrink;
 mod target;

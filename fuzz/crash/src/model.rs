@@ -84,6 +84,10 @@ impl State {
         self.pairs(keyspace)?.get(key).map(Rc::as_ref)
     }
 
+    pub(crate) fn values(&self) -> impl Iterator<Item = &[u8]> {
+        self.keyspaces.values().flat_map(|pairs| pairs.values()).map(Rc::as_ref)
+    }
+
     fn pairs_mut(&mut self, keyspace: &str) -> &mut Pairs {
         Rc::make_mut(self.keyspaces.entry(keyspace.to_owned()).or_default())
     }

@@ -74,6 +74,11 @@ impl Setup {
     pub(crate) fn prefix_len(&self) -> usize {
         (self.disk_seed % 3) as usize
     }
+
+    /// Returns whether the program plants recognisable values, and erases them.
+    pub(crate) fn erases(&self) -> bool {
+        self.disk_seed % 5 == 2
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -133,6 +138,11 @@ pub(crate) enum Step {
         range: Range,
     },
     Checkpoint,
+    /// Erases the deleted values, and searches all files for them.
+    Erase {
+        /// The number of values that have been planted so far.
+        planted: u64,
+    },
     Reopen,
     /// Lets an hour pass on the disk's clock, and deletes the keys that have expired.
     Idle,
@@ -350,6 +360,7 @@ impl Display for Step {
                 write!(out, "compact {} in {keyspace}", bounds(range))
             }
             Step::Checkpoint => write!(out, "write a checkpoint"),
+            Step::Erase { .. } => write!(out, "erase the deleted values, and search for them"),
             Step::Reopen => write!(out, "close and reopen the store"),
             Step::Idle => write!(out, "wait for an hour and delete the expired keys"),
             Step::Crash { crash, survival, in_recovery } => {

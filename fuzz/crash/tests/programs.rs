@@ -154,6 +154,14 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         ("engine/rename-not-in-manifest", 5),
         ("engine/swap-half-applied", 8),
         ("library/renewed-key-purged", 2),
+        ("wal/erasure-recycles-segments", 0),
+        ("wal/erasure-keeps-stale-tails", 29),
+        ("engine/erasure-skips-compaction", 0),
+        ("engine/erasure-keeps-value-files", 5),
+        ("engine/erasure-ignores-readers", 0),
+        ("library/erasure-keeps-journal", 3),
+        ("library/erasure-keeps-expired-keys", 3),
+        ("library/erasure-ignores-retained-commits", 14),
     ];
 
     let _turn = take_turn();

@@ -24,7 +24,6 @@ use strandline_engine::{KeyspaceId, Read};
 
 use super::sweep::expiring_keyspaces;
 use super::{abandoned, orphans};
-use crate::Result;
 use crate::keys::layout::{
     Deadline, Layout, due_bounds, index_key, indexed_deadline, split_index_key,
 };
@@ -34,6 +33,7 @@ use crate::store::log::Appended;
 use crate::store::write::history::ReadSet;
 use crate::store::write::writer::Writer;
 use crate::store::write::{Action, OnConflict, Reads, Write};
+use crate::{Error, Result};
 
 /// How often the job looks for expired keys.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -44,6 +44,9 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// A step ends after this many index rows, or after it has read this many bytes.
 pub(super) const STEP_ROWS: usize = 1024;
 pub(super) const STEP_SIZE: usize = 4 << 20;
+
+/// `delete_expired` gives up after this many conflicts in a row.
+const CONFLICTS_MAX: usize = 1000;
 
 /// Starts the job, which also drops [`abandoned`] keyspaces. In a local store without work it
 /// sleeps. Wake it when a keyspace is abandoned, or when the first expiring keyspace is opened.
@@ -108,7 +111,40 @@ pub(crate) fn step(writer: &Writer, now_ms: u64) -> (Next, Result<()>) {
     (next, outcome)
 }
 
-/// Returns the transaction of one step, unless nothing is due.
+/// Deletes all keys of a keyspace that have expired by `now_ms`, and waits until this node has
+/// applied that. It works on any node, because each step is a transaction.
+pub(super) fn delete_expired(
+    writer: &Writer,
+    keyspace: KeyspaceId,
+    layout: &Layout,
+    now_ms: u64,
+) -> Result<()> {
+    let mut start = None;
+    let mut conflicts = 0;
+    loop {
+        let (snapshot, sequence) = writer.begin()?;
+        let mut resume_at = start.clone();
+        let write = plan(writer, &snapshot, keyspace, layout, now_ms, &mut resume_at).and_then(
+            |(set, batch)| transaction(writer, &snapshot, sequence, set, batch, OnConflict::Wait),
+        );
+        let appended = write.and_then(|write| write.map(|write| writer.append(write)).transpose());
+        writer.end_transaction(sequence);
+
+        match appended.and_then(|appended| appended.map(|one| writer.finish(one)).transpose()) {
+            Ok(None) if resume_at.is_none() => return Ok(()),
+            Err(Error::KeyspaceDropped { .. }) => return Ok(()),
+            // The background job is deleting the same keys, or one of them was put again.
+            Err(Error::Conflict) if conflicts < CONFLICTS_MAX => conflicts += 1,
+            outcome => {
+                outcome?;
+                start = resume_at;
+                conflicts = 0;
+            }
+        }
+    }
+}
+
+/// Returns the transaction of one step of the job, unless nothing is due.
 fn prepare(
     writer: &Writer,
     snapshot: &Layered,
@@ -117,6 +153,21 @@ fn prepare(
     layout: &Layout,
     now_ms: u64,
 ) -> Result<Option<Arc<Write>>> {
+    let mut resume_at = writer.sweep().resume_at.remove(&keyspace);
+    let (set, batch) = plan(writer, snapshot, keyspace, layout, now_ms, &mut resume_at)?;
+    writer.sweep().resume_at.extend(resume_at.map(|start| (keyspace, start)));
+    transaction(writer, snapshot, sequence, set, batch, OnConflict::FailAtOnce)
+}
+
+/// Returns the reads and the writes of one step.
+fn plan(
+    writer: &Writer,
+    snapshot: &Layered,
+    keyspace: KeyspaceId,
+    layout: &Layout,
+    now_ms: u64,
+    resume_at: &mut Option<Vec<u8>>,
+) -> Result<(ReadSet, engine::Batch)> {
     assert!(layout.expires(), "only an expiring keyspace has index rows");
     let mut batch = engine::Batch::new();
     let mut size = 0;
@@ -126,8 +177,7 @@ fn prepare(
     // again.
     let can_move = !writer.engine().reserve().is_some_and(|reserve| reserve.is_full());
     let mut due = due_bounds(now_ms);
-    let resume_at = writer.sweep().resume_at.remove(&keyspace);
-    if let Some(start) = resume_at.filter(|start| !can_move && due.contains(start)) {
+    if let Some(start) = resume_at.take().filter(|start| !can_move && due.contains(start)) {
         due.start = start;
     }
 
@@ -135,7 +185,7 @@ fn prepare(
         let (index_row, value) = row?;
         if count == STEP_ROWS || size >= STEP_SIZE {
             if !can_move {
-                writer.sweep().resume_at.insert(keyspace, index_row);
+                *resume_at = Some(index_row);
             }
             break;
         }
@@ -168,7 +218,7 @@ fn prepare(
     // Only the rows that the step changes count as read. A key that was merely found renewed is not
     // among them, so a key that is renewed all the time causes no conflict.
     let set = ReadSet::new(batch.ops().map(|op| (keyspace, Bounds::of_key(op.key))));
-    transaction(writer, snapshot, sequence, set, batch, OnConflict::FailAtOnce)
+    Ok((set, batch))
 }
 
 /// Returns the write of a transaction that has read `set`, unless `batch` is empty.

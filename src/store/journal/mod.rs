@@ -133,6 +133,8 @@ struct FilePair {
     /// The buffer in which records are encoded.
     record: Vec<u8>,
     is_closed: bool,
+    /// Whether the pair takes no records, because its files are about to be erased.
+    is_paused: bool,
 }
 
 /// One of the two files of a pair.
@@ -219,7 +221,7 @@ impl Journal {
             pair.halves[other].has_failed = false;
         }
         let half = &pair.halves[pair.current];
-        if pair.is_closed || half.len > FILE_LEN_MAX || half.has_failed {
+        if pair.is_closed || pair.is_paused || half.len > FILE_LEN_MAX || half.has_failed {
             return false;
         }
 
@@ -283,6 +285,44 @@ impl Journal {
         written?;
         pair.previous = previous;
         Ok(())
+    }
+
+    /// Syncs the WAL and durably removes the files, while writes continue. One thread at a time may
+    /// call this.
+    pub(super) fn erase(&self, engine: &engine::Engine) -> Result<()> {
+        if canary!("library/erasure-keeps-journal") {
+            return Ok(());
+        }
+
+        // A paused pair takes no records, so the sync covers all that the files hold. The sync waits
+        // for writers that may need a pair, so none is locked.
+        for pair in &self.pairs {
+            lock(pair).is_paused = true;
+        }
+        let synced = engine.log().sync();
+        let mut pairs = self.pairs.each_ref().map(lock);
+        for pair in &mut pairs {
+            pair.is_paused = false;
+        }
+        synced?;
+        if pairs.iter().any(|pair| pair.is_closed) {
+            return Err(Error::Closed);
+        }
+
+        // If a file cannot be removed, its pair cannot create it again, and writes wait for a sync.
+        for pair in &mut pairs {
+            let is_durable = pair.halves.iter().all(|half| half.highest <= engine.durable());
+            assert!(
+                is_durable,
+                "the journal is removed only once its entries are durable in the WAL"
+            );
+            **pair = FilePair::default();
+        }
+        for path in paths(&*self.disk, &self.dir)? {
+            self.disk.remove(&path)?;
+        }
+        drop(pairs);
+        Ok(self.disk.sync_dir(&self.dir)?)
     }
 
     /// Syncs the WAL and removes the files. The directory must still be locked.
@@ -793,6 +833,22 @@ mod tests {
         disk.kill();
         drop(db);
         assert_eq!(open(&disk).iter().count(), 24);
+    }
+
+    #[test]
+    fn erasing_the_journal_loses_no_unsynced_write() {
+        let disk = SimulatedDisk::new(1);
+        let db = open(&disk);
+        db.put("before", "").unwrap();
+        let writer = db.store().writer().unwrap().into_owned();
+        let crate::store::log::Log::Local(journal) = writer.log() else { unreachable!() };
+
+        journal.erase(writer.engine()).unwrap();
+        assert!(paths(&*disk, "/db".as_ref()).unwrap().is_empty());
+        db.put("after", "").unwrap();
+        disk.kill();
+        drop((writer, db));
+        assert_eq!(open(&disk).iter().count(), 2);
     }
 
     #[test]

@@ -132,6 +132,14 @@ pub(crate) fn reply_key(request: Request) -> Vec<u8> {
     [request.session, request.number].map(u64::to_be_bytes).concat()
 }
 
+/// Reverses [`reply_key`]. No other internal row has a key of that length.
+#[expect(clippy::big_endian_bytes, reason = "the keys sort by number")]
+pub(crate) fn request_of_reply_key(key: &[u8]) -> Option<Request> {
+    let (session, number) = key.split_first_chunk()?;
+    let number = u64::from_be_bytes(number.try_into().ok()?);
+    Some(Request { session: u64::from_be_bytes(*session), number })
+}
+
 /// Returns the key of the slot for `index`.
 pub(crate) fn skipped_key(index: Index) -> [u8; 4] {
     u32::try_from(index.0 % SKIPPED_SLOTS).expect("a slot number fits 32 bits").to_le_bytes()

@@ -44,13 +44,14 @@ use event_listener::Event;
 use futures_channel::oneshot;
 use strandline_disk::canary;
 use strandline_engine as engine;
-use strandline_engine::{ENTRY_HEADER_LEN, Index, KeyspaceId, OpKind};
+use strandline_engine::{ENTRY_HEADER_LEN, Index, KeyspaceId, OpKind, Read};
 use strandline_node::cluster::ClusterVersion;
 use strandline_node::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter};
 use strandline_replication::Request;
 
 use super::format::{
-    Body, Outcome, Reply, SESSION_END, decode_failure, encode_failure, upkeep_entry,
+    Body, INTERNAL, Outcome, Reply, SESSION_END, decode_failure, encode_failure, reply_key,
+    request_of_reply_key, upkeep_entry,
 };
 use super::host::Host;
 use super::sessions::client::{BACKLOG_LEN_MAX, Session, Setback};
@@ -458,13 +459,51 @@ impl Proposer {
         };
         drop(state);
 
+        self.send_upkeep(vec![upkeep_entry(Request { number: SESSION_END, ..last })], CLOSE_WAIT);
+    }
+
+    /// Returns the last request of each session, of any process, that has a stored reply.
+    pub(crate) fn stored_replies(&self) -> Result<Vec<Request>> {
+        let mut last: Vec<Request> = Vec::new();
+        for row in self.host.engine().view().range(INTERNAL, engine::Range::all()) {
+            if let Some(request) = request_of_reply_key(&row?.0) {
+                last.pop_if(|earlier| earlier.session == request.session);
+                last.push(request);
+            }
+        }
+        Ok(last)
+    }
+
+    /// Asks the replicas to delete the replies up to each of the requests `last`. Returns whether
+    /// this node has done so. A process that has not received its reply then gets
+    /// [`Error::Unknown`].
+    pub(crate) fn release_replies(&self, last: &[Request]) -> Result<bool> {
+        let stored = || -> Result<Vec<_>> {
+            let mut entries = Vec::new();
+            for request in last {
+                if self.host.engine().get(INTERNAL, &reply_key(*request))?.is_some() {
+                    entries.push(upkeep_entry(*request));
+                }
+            }
+            Ok(entries)
+        };
+
+        let entries = stored()?;
+        if entries.is_empty() || canary!("library/erasure-keeps-replies") {
+            return Ok(true);
+        }
+        self.send_upkeep(entries, APPLY_WAIT);
+        Ok(stored()?.is_empty())
+    }
+
+    /// Proposes upkeep entries once, and waits up to `timeout` for any outcome.
+    fn send_upkeep(&self, entries: Vec<Vec<u8>>, timeout: Duration) {
         let (done, is_done) = async_channel::bounded(1);
-        let entry = upkeep_entry(Request { number: SESSION_END, ..last });
         let sink = Arc::new(Signal(done));
         let waiter = Waiter { tag: Tag::default(), format: 0, replies: Vec::new(), sink };
-        self.host.submit(0, vec![entry], waiter);
+        self.host.submit(0, entries, waiter);
         self.host.flush();
-        block_on(CLOSE_WAIT, is_done.recv());
+        block_on(timeout, is_done.recv());
     }
 
     /// The body of the thread.

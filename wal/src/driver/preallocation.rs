@@ -19,9 +19,9 @@ use strandline_disk::canary;
 
 use super::waiters::WakeReason;
 use super::{Shared, lock};
-use crate::format::segment::{SegmentId, unfinished};
+use crate::format::segment::{Segment, SegmentId, unfinished};
 use crate::segments::create::{Pace, create_segment, unthrottled};
-use crate::sync::Mutex;
+use crate::sync::{Mutex, MutexGuard};
 use crate::write::{Append, Refused};
 use crate::{Error, Lsn, Result};
 
@@ -39,10 +39,16 @@ pub(super) struct Preallocator {
     waiting: AtomicU32,
 }
 
-struct Files {
+pub(super) struct Files {
     next_id: u64,
     /// Files to remove. Those that cannot be removed stay here and are tried again.
     removable: Vec<PathBuf>,
+}
+
+impl Files {
+    pub(super) fn remove_later(&mut self, segments: Vec<Segment>) {
+        self.removable.extend(segments.into_iter().map(|segment| segment.path));
+    }
 }
 
 impl Preallocator {
@@ -284,7 +290,7 @@ impl Shared {
             if core.failure().is_some() {
                 return Ok(false);
             }
-            files.removable.extend(core.maintain_pool().into_iter().map(|segment| segment.path));
+            files.remove_later(core.maintain_pool());
         }
 
         // Removal comes first, because a full disk may need that space for the new segment.
@@ -318,6 +324,48 @@ impl Shared {
         let is_staged = pool.staged_size().is_some();
         drop(state);
         Ok(is_staged || self.next_segment_size().is_some())
+    }
+
+    /// Keeps other threads from creating and removing segment files.
+    pub(super) fn lock_files(&self) -> MutexGuard<'_, Files> {
+        lock(&self.preallocator.files)
+    }
+
+    /// Declares all existing files old, for an [erasure](super::erasure).
+    pub(super) fn mark_files_old(&self) {
+        let files = self.lock_files();
+        self.lock().core.pool_mut().begin_erasure(SegmentId(files.next_id));
+    }
+
+    /// Retires the old free segments that the pool can spare. If one is left, this creates a segment
+    /// to replace it, and returns true. A failure does not count as one of the pool, which still has
+    /// the segments that appends need.
+    pub(super) fn replace_old_free_segment(&self) -> Result<bool> {
+        let mut files = self.lock_files();
+        let mut state = self.lock();
+        let core = &mut state.core;
+        if let Some(error) = core.failure() {
+            return Err(error);
+        }
+        if !core.retire_old_segments() {
+            return Ok(false);
+        }
+
+        files.remove_later(core.maintain_pool());
+        let len = core.pool().segment_size();
+        let log_id = core.segments().active().header.log_id;
+        drop(state);
+        self.remove_files(&mut files.removable)?;
+
+        let id = SegmentId(files.next_id);
+        files.next_id += 1;
+        let created = create_segment(&*self.disk, &self.dir, id, len, log_id, &mut unthrottled);
+        let segment = created.map_err(|error| self.space_error(error))?;
+        let mut state = self.lock();
+        state.core.count_preallocation(len);
+        state.core.pool_mut().add(segment);
+        state.notify_worker();
+        Ok(true)
     }
 
     /// The size of the next segment to create. If none is needed, clears earlier failures.

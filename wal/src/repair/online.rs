@@ -119,6 +119,33 @@ pub(crate) fn repair(shared: &Shared, first: Lsn, records: &[Record<'_>]) -> Res
     Ok(done)
 }
 
+/// Replaces an intact sealed segment by a copy that has only its groups, for an erasure. Returns
+/// false if the last group also has truncated records. `pinned` is the locked layout.
+pub(crate) fn rewrite(
+    shared: &Shared,
+    pinned: &mut Vec<Arc<LiveSegment>>,
+    in_use: &Arc<LiveSegment>,
+) -> Result<bool> {
+    let LiveSegment { segment, header, .. } = &**in_use;
+    let end = in_use.sealed_end();
+    let mut window = Window::new();
+    let mut walk = Walk::new(header);
+    let mut pieces = Vec::new();
+
+    while let Some(step) = walk.step(&mut window.groups(segment, header), end) {
+        match step {
+            Step::Group(group) => pieces.push(Piece::Valid(group)),
+            Step::Gap(gap) => {
+                let expected = format!("the group of position {}", gap.first);
+                return Err(segment.corruption(gap.offset, expected, gap.error.to_string()));
+            }
+        }
+    }
+
+    replace(shared, pinned, in_use, &pieces, &Supplied { first: end, records: &[] })?;
+    Ok(!matches!(pieces.last(), Some(Piece::Valid(group)) if group.end() > end))
+}
+
 /// Seals the active segment if it holds records before `end`, because only sealed segments are
 /// replaced. This also makes a pending truncation durable, since the new file will lack the
 /// dropped records.

@@ -18,9 +18,11 @@
 
 use std::time::Duration;
 
+use strandline_disk::canary;
+
 use super::sizing::SegmentSizer;
 use crate::Options;
-use crate::format::segment::Segment;
+use crate::format::segment::{Segment, SegmentId};
 
 /// A resize needs one segment to write to and the reserve.
 const STAGED_COUNT: usize = 2;
@@ -64,6 +66,8 @@ pub(crate) struct SegmentPool {
     /// Whether the disk is full or nearly so, according to the disk reserve of `strandline_disk`.
     /// That is unrelated to the reserve segment.
     is_low_on_space: bool,
+    /// During an [erasure](crate::driver::erasure), the files with a lower id are *old*.
+    first_new: Option<SegmentId>,
 }
 
 impl SegmentPool {
@@ -81,6 +85,7 @@ impl SegmentPool {
             is_full: false,
             is_failing: false,
             is_low_on_space: false,
+            first_new: None,
         }
     }
 
@@ -148,7 +153,8 @@ impl SegmentPool {
     /// Whether the pool would accept this used segment for recycling.
     pub(super) fn has_room_for(&self, segment: &Segment) -> bool {
         let has_room = !self.is_next_surplus() || self.may_keep_surplus(self.ready.len() + 1);
-        segment.len == self.sizer.size() && has_room
+        let is_old = self.is_old(segment.id) && !canary!("wal/erasure-recycles-segments");
+        segment.len == self.sizer.size() && has_room && !is_old
     }
 
     /// Whether one more segment would exceed `2 * goal`. Keeping that many absorbs a burst without
@@ -181,6 +187,45 @@ impl SegmentPool {
         {
             self.retired.push(self.ready.remove(position));
         }
+    }
+
+    /// Stops recycling the files with an id below `first_new`.
+    pub(crate) fn begin_erasure(&mut self, first_new: SegmentId) {
+        assert!(self.first_new.replace(first_new).is_none(), "one erasure runs at a time");
+        self.retired.extend(self.staged.drain(..).map(FreeSegment::unused));
+    }
+
+    pub(crate) fn end_erasure(&mut self) {
+        self.first_new = None;
+    }
+
+    /// Whether an erasure is running that began after this file was created.
+    pub(crate) fn is_old(&self, id: SegmentId) -> bool {
+        self.first_new.is_some_and(|first_new| id < first_new)
+    }
+
+    /// Retires old segments, but keeps the next segment and the reserve besides the `planned` ones.
+    /// Returns whether an old one is still usable.
+    pub(crate) fn retire_old(&mut self, planned: usize) -> bool {
+        while let Some(position) = self.ready.iter().position(|free| self.is_old(free.segment.id)) {
+            if self.ready.len() <= planned + STAGED_COUNT {
+                return true;
+            }
+            self.retired.push(self.ready.remove(position));
+        }
+        false
+    }
+
+    /// Whether an old file needs a header after `sequence` in order to be removed.
+    pub(super) fn has_old_retired_since(&self, sequence: u64) -> bool {
+        self.retired
+            .iter()
+            .any(|free| self.is_old(free.segment.id) && free.needed_until >= sequence)
+    }
+
+    /// Whether a usable or retired segment has this file.
+    pub(super) fn has_file(&self, id: SegmentId) -> bool {
+        self.ready.iter().chain(&self.retired).any(|free| free.segment.id == id)
     }
 
     /// Takes the retired segments that can be removed, given the sequence number of the newest
@@ -353,7 +398,6 @@ mod tests {
     use strandline_disk::{Disk, OpenMode, SimulatedDisk};
 
     use super::*;
-    use crate::format::segment::SegmentId;
 
     /// Returns a pool with the segments of `len` bytes that it keeps when many are trimmed at once.
     fn filled(len: u64, spare: u64) -> SegmentPool {

@@ -20,7 +20,7 @@ use strandline_disk::{File, canary};
 use super::pool::NOT_NEEDED;
 use super::{FooterQueue, FooterWrite, LiveSegment, SegmentPool};
 use crate::Lsn;
-use crate::format::segment::{Segment, SegmentHeader};
+use crate::format::segment::{Segment, SegmentHeader, SegmentId};
 
 /// How many of the oldest segments may be recycled before a durable header records their trim.
 /// Recovery relies on this limit, so it is part of the format.
@@ -359,6 +359,28 @@ impl SegmentSet {
 
         assert!(!removable.iter().any(|file| self.uses_file(file)), "the log needs its files");
         removable
+    }
+
+    /// Whether this set or `pool` still has a use for the file.
+    pub(crate) fn has_file(&self, pool: &SegmentPool, id: SegmentId) -> bool {
+        let mut others = self.sealed.iter().chain(&self.dropped).chain(&self.released);
+        self.active.segment.id == id
+            || others.any(|live| live.segment.id == id)
+            || pool.has_file(id)
+    }
+
+    /// Whether an [old](SegmentPool::is_old) file has left the log, and is not removable yet.
+    pub(crate) fn has_old_released(&self, pool: &SegmentPool) -> bool {
+        self.released.iter().any(|live| pool.is_old(live.segment.id))
+    }
+
+    /// Whether recovery may still expect an old file that has left the log. The segment `sequence`
+    /// follows all old ones.
+    pub(crate) fn old_await_header(&self, pool: &SegmentPool, sequence: u64) -> bool {
+        let expected = self.released.iter().filter(|live| !self.is_forgotten_on_disk(live));
+        self.durable_header.sequence < sequence
+            || expected.chain(&self.dropped).any(|live| pool.is_old(live.segment.id))
+            || pool.has_old_retired_since(self.durable_header.sequence)
     }
 
     /// Whether recovery no longer expects this released segment. Removing its file any earlier

@@ -872,6 +872,11 @@ impl Core {
         self.segments.recycle_into(&mut self.pool)
     }
 
+    /// See [`SegmentPool::retire_old`].
+    pub(crate) fn retire_old_segments(&mut self) -> bool {
+        self.pool.retire_old(self.pending.segments_planned())
+    }
+
     /// Switches to the staged segments if no accepted record depends on the old size.
     pub(crate) fn try_finish_resize(&mut self) {
         let Some(size) = self.pool.staged_size() else { return };

@@ -204,7 +204,7 @@ impl Tree {
 
     /// Removes obsolete tables that no reader uses. A file that cannot be removed is left for the
     /// next opening.
-    fn remove_obsolete(&self) -> Worked {
+    pub(crate) fn remove_obsolete(&self) -> Worked {
         let mut obsolete = self.obsolete.lock().expect(LIST_LOCK);
         let mut removed = Vec::new();
         // No new reader can reach these tables: the current state does not have them, and every

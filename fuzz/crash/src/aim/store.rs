@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline::testing::TestDisk;
-use strandline::{Db, Durability};
+use strandline::{Db, Durability, Error, Holder};
 use strandline_disk::SimulatedDisk;
 use strandline_engine::{self as engine, EngineOptions, KeyspaceId};
 
@@ -18,6 +18,7 @@ use super::recorder::{Promise, Recorder};
 use crate::machine::{STORE, options};
 use crate::model::{Model, State};
 use crate::outcome::{OrFail, Result};
+use crate::planted::Marks;
 use crate::program::{DEFAULT, Edit, Filler, Setup, Write};
 
 /// The length of the values that are written. With tiny files, about seven fill a segment.
@@ -31,6 +32,10 @@ pub(crate) struct ExpectedStore {
     model: Model,
     /// The position up to which commits must survive a kill.
     acknowledged: u64,
+    /// The values that no crash may bring back.
+    erased: Marks,
+    /// The values of the erasure that is running. After a crash, it is repeated.
+    erasing: Option<Marks>,
 }
 
 impl ExpectedStore {
@@ -38,7 +43,12 @@ impl ExpectedStore {
     /// must survive a kill.
     pub(crate) fn new(setup: Setup, model: Model, had_power_cut: bool) -> ExpectedStore {
         let acknowledged = if had_power_cut { model.durable() } else { model.current().position };
-        ExpectedStore { setup, model, acknowledged }
+        ExpectedStore { setup, model, acknowledged, erased: Marks::default(), erasing: None }
+    }
+
+    /// Also promises that no file has these values.
+    pub(crate) fn without(self, erased: Marks) -> ExpectedStore {
+        ExpectedStore { erased, ..self }
     }
 
     /// Returns the promise for a crash during the call that led from `earlier` to `self`. The
@@ -46,7 +56,9 @@ impl ExpectedStore {
     /// required.
     pub(crate) fn or_as_old_as(&self, earlier: &ExpectedStore) -> ExpectedStore {
         let acknowledged = self.acknowledged.min(earlier.acknowledged);
-        ExpectedStore { acknowledged, ..self.durable_to(earlier.model.durable()) }
+        let erased = earlier.erased.clone();
+        let erasing = (self.erased != erased).then(|| self.erased.clone());
+        ExpectedStore { acknowledged, erased, erasing, ..self.durable_to(earlier.model.durable()) }
     }
 
     pub(super) fn setup(&self) -> Setup {
@@ -102,7 +114,21 @@ impl ExpectedStore {
 
 impl Promise for ExpectedStore {
     fn check(&self, disk: &Arc<SimulatedDisk>) -> Result {
-        self.check_at(disk, STORE)
+        self.erased.check_absent(disk)?;
+        let Some(erasing) = &self.erasing else { return self.check_at(disk, STORE) };
+
+        let mut store = self.clone();
+        let db = store.open(disk)?;
+        match db.erase_deleted() {
+            Err(Error::NotErased(Holder::ChangeFeed { .. })) if self.setup.retained_commits > 0 => {
+            }
+            outcome => {
+                outcome.or_fail("repeat the erasure")?;
+                erasing.except(store.model.state()).check_absent(disk)?;
+            }
+        }
+        disk.kill();
+        Ok(())
     }
 
     fn resume(&self, disk: &Arc<SimulatedDisk>, recorder: &mut Recorder) -> Result {

@@ -772,11 +772,12 @@ impl Receiver {
         }));
     }
 
-    /// Removes the files of an abandoned transfer once the log grows again.
+    /// Removes the files of an abandoned transfer once the log grows again, or for an erasure.
     fn remove_leftovers(&mut self, core: &Core) {
         let last = core.log().last();
+        let is_due = |until| last > until || core.engine().trim_for_erasure().is_some();
         match self.leftovers_until {
-            Some(until) if self.current.is_none() && last > until => self.clear(core),
+            Some(until) if self.current.is_none() && is_due(until) => self.clear(core),
             Some(until) => self.leftovers_until = Some(until.min(last)),
             None => {}
         }

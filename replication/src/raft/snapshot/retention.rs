@@ -9,6 +9,8 @@
 //! - Below the limit, a leader trims the entries that every peer has.
 //! - Below the limit, a follower trims nothing until the group is idle, because it may be elected
 //!   and then need the entries for its peers.
+//! - An erasure of deleted values trims any replica's log as far as it asks. A peer that then lacks
+//!   entries gets a snapshot.
 //!
 //! A peer that gets a snapshot *pins* the entries after it. If they were trimmed, it would need
 //! another snapshot, and under steady writes it might never catch up. A pinned log may therefore
@@ -57,6 +59,9 @@ const IDLE_GROWTH_MAX: u64 = 1 << 20;
 /// An idle log of up to this many bytes is left as it is.
 const IDLE_LEN_MAX: u64 = 8 << 20;
 
+/// During an erasure, a leader keeps the entries that a peer lacks for this many ticks.
+const ERASURE_GRACE_TICKS: u64 = 100;
+
 /// Trims the log, and limits its growth while a peer catches up.
 #[derive(Debug, Default)]
 pub(crate) struct Retention {
@@ -68,6 +73,8 @@ pub(crate) struct Retention {
     throttle: Option<Throttle>,
     /// The time for which writers have been held back beyond their share, in percent of a tick.
     overtime: u64,
+    /// The ticks for which an erasure has asked for a trim.
+    erasure_ticks: u64,
 }
 
 /// The budget of the writers while a peer catches up, as of the last tick.
@@ -137,6 +144,25 @@ impl Retention {
         }
 
         self.trim(core, sender, log.live_bytes, len_max);
+        self.trim_for_erasure(core, sender);
+    }
+
+    /// Trims the entries that an erasure asks for. Its own thread cannot do that, because Raft
+    /// expects the start of the log to stay the same during a step.
+    fn trim_for_erasure(&mut self, core: &Core, sender: &Sender) {
+        let Some(wanted) = core.engine().trim_for_erasure() else {
+            self.erasure_ticks = 0;
+            return;
+        };
+        self.erasure_ticks += 1;
+
+        let mut unneeded = wanted.min(core.apply_tracker.flushed()).min(core.consensus.committed());
+        if core.consensus.is_leader() && self.erasure_ticks <= ERASURE_GRACE_TICKS {
+            let peers = core.consensus.progress().into_iter();
+            unneeded = peers.map(|peer| Index(peer.matched)).fold(unneeded, Index::min);
+        }
+        core.engine().trim(sender.oldest_pin().map_or(unneeded, |pin| unneeded.min(pin.index)));
+        core.log().close_trimmed_readers();
     }
 
     /// Notices that the log is idle, and then flushes the entries that keep it large.

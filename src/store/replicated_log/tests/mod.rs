@@ -247,6 +247,23 @@ fn a_new_process_removes_the_replies_to_the_last_one_of_its_node() {
 }
 
 #[test]
+fn an_erasure_deletes_the_replies_to_idle_and_dead_processes() {
+    for group in Group::of_each_version() {
+        group.start_process(1).execute(b"to a dead process");
+        let idle = group.start_process(2);
+        idle.execute(b"first");
+        idle.execute(b"second");
+
+        let erasing = group.start_process(3);
+        let last = erasing.0.stored_replies().unwrap();
+        idle.execute(b"after the call");
+        assert!(erasing.0.release_replies(&last).unwrap());
+        assert_eq!(group.replies().0, 1);
+        idle.execute(b"in the same session");
+    }
+}
+
+#[test]
 fn the_session_of_a_process_that_has_long_been_idle_is_closed() {
     for group in Group::of_each_version() {
         let idle = group.start_process(1);
@@ -319,7 +336,11 @@ fn the_canaries_of_commands_are_caught() {
         return;
     }
 
-    let canaries: [(&str, fn()); 8] = [
+    let canaries: [(&str, fn()); 9] = [
+        (
+            "library/erasure-keeps-replies",
+            an_erasure_deletes_the_replies_to_idle_and_dead_processes,
+        ),
         (
             "library/replaced-session-kept",
             in_flight::a_write_that_was_given_up_cannot_follow_one_of_the_next_session,
