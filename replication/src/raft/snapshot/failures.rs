@@ -4,8 +4,8 @@
 //! offers are therefore declined for 1, 2, 4 and up to 1,024 election timeouts. Another sender is
 //! tried at once, because the fault may have been in the first one's files.
 //!
-//! A transfer that stalls needs no such pause, because it has already waited and the next one
-//! resumes it. One stall is an ordinary result of a failover, so only a repetition is reported.
+//! A transfer that stalls or is withdrawn needs no such pause, because the next one resumes it. That
+//! is an ordinary result of a failover, so only a repetition is reported.
 
 use std::fmt::Display;
 
@@ -27,7 +27,7 @@ pub(super) enum Cause {
     Content,
     /// An operation on this node's files has failed.
     Disk,
-    /// The chunks do not arrive.
+    /// The chunks do not arrive, or the sender cannot supply them.
     Stall,
 }
 

@@ -448,6 +448,7 @@ impl Receiver {
             (incoming.from, incoming.id) == (from, id) && !incoming.staging.is_complete()
         };
         if self.current.as_ref().is_some_and(needs_it) {
+            self.failures.note(core, from, Cause::Stall, &"the leader has withdrawn the snapshot");
             self.abandon(core);
         }
     }

@@ -5,7 +5,8 @@
 //!    while the peer makes no progress.
 //! 3. The peer's requests are queued, and are served within a budget of bytes for each tick.
 //! 4. `Sender::finish` reports the result to Raft and releases the checkpoint. The log stays pinned
-//!    until the peer has nearly caught up.
+//!    until the peer has nearly caught up. A peer that has refused the snapshot gets no other offer
+//!    for one election timeout.
 //!
 //! A transfer lives only in memory, and ends when this replica stops leading. Disk tasks take the
 //! checkpoints and read the chunks, and `Sender::take_results` continues when they have ended.
@@ -37,6 +38,9 @@ const STALL_TIMEOUTS: u64 = 100;
 /// A chunk is sent at least once in this many election timeouts, however low the rate limit is.
 /// Otherwise the receiver would abandon the transfer.
 const CHUNK_INTERVAL_TIMEOUTS: i64 = 5;
+/// A peer that has refused a snapshot no longer counts as corrupt after this many election timeouts
+/// without another refusal or a transfer. If it were still corrupt, it would have asked again.
+const REFUSAL_TIMEOUTS: u64 = 10;
 
 /// A requested part of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,6 +71,8 @@ pub(crate) struct Sender {
     catching_up: BTreeMap<ReplicaId, Pin>,
     /// Peers that have asked for a snapshot because their state is corrupt.
     corrupt: BTreeSet<ReplicaId>,
+    /// The ticks since each of these peers declined an offer or could not use a snapshot.
+    refusals: BTreeMap<ReplicaId, u64>,
     /// Bytes that may still be sent in this tick. A negative value is borrowed from later ticks.
     budget: i64,
     /// Makes the reads yield to the logs on the same device. A running read has it.
@@ -244,6 +250,7 @@ impl Sender {
         self.refreshing = None;
         self.catching_up.clear();
         self.corrupt.clear();
+        self.refusals.clear();
     }
 
     /// Whether `peer` is waiting for a snapshot to replace a corrupt state.
@@ -268,9 +275,14 @@ impl Sender {
 
     /// Repeats the current offer to `to`, or starts to take a checkpoint for a new one.
     pub(crate) fn offer(&mut self, core: &mut Core, to: ReplicaId, output: &mut Output) {
+        // Raft asks again after each heartbeat, and each offer takes a checkpoint and lists all
+        // files.
+        let has_just_refused =
+            self.refusals.get(&to).is_some_and(|ticks| *ticks < core.election_timeouts(1));
+
         if let Some(transfer) = self.transfers.get(&to) {
             core.send(to, transfer.offer.clone(), output);
-        } else if core.lacks_state() {
+        } else if core.lacks_state() || has_just_refused {
             core.consensus.report_snapshot(to, false);
         } else {
             self.preparing.entry(to).or_insert_with(|| take_checkpoint(core));
@@ -413,8 +425,14 @@ impl Sender {
         {
             self.catching_up.insert(peer, Pin { idle_ticks: 0, ..pin });
         }
-        // A peer that is still corrupt will ask again.
-        self.corrupt.remove(&peer);
+
+        if installed {
+            // A peer that is still corrupt will ask again.
+            self.corrupt.remove(&peer);
+            self.refusals.remove(&peer);
+        } else {
+            self.refusals.insert(peer, 0);
+        }
         self.transfers.remove(&peer);
         core.consensus.report_snapshot(peer, installed);
         has_sent
@@ -438,6 +456,7 @@ impl Sender {
         self.budget = (rate + self.budget.max(-rate.saturating_mul(debt_ticks))).min(rate);
         let idle_ticks_max = core.election_timeouts(STALL_TIMEOUTS);
         self.track_catch_up(core, idle_ticks_max);
+        self.age_refusals(core);
         self.transfers.retain(|peer, transfer| {
             transfer.idle_ticks += 1;
             if transfer.idle_ticks > idle_ticks_max {
@@ -450,6 +469,19 @@ impl Sender {
             true
         });
         self.read_chunks(core);
+    }
+
+    /// Forgets the peers that have stopped asking, as after a restart with repaired files.
+    fn age_refusals(&mut self, core: &Core) {
+        self.refusals.retain(|peer, ticks| {
+            *ticks += 1;
+            let is_current = *ticks <= core.election_timeouts(REFUSAL_TIMEOUTS)
+                || self.transfers.contains_key(peer);
+            if !is_current {
+                self.corrupt.remove(peer);
+            }
+            is_current
+        });
     }
 
     /// Keeps pinning the log for a peer until the next trim would spare it anyway, or until it stops

@@ -108,6 +108,15 @@ pub fn watched_round(cluster: &mut Cluster, mut look: impl FnMut(&mut Cluster)) 
     }
 }
 
+/// Replaces the bytes of all chunks that are in the network with zeros.
+pub fn damage_chunks(cluster: &mut Cluster) {
+    for envelope in &mut cluster.queue {
+        if let Body::Snapshot(SnapshotBody::Chunk { bytes, .. }) = &mut envelope.message.body {
+            *bytes = vec![0; bytes.len()].into();
+        }
+    }
+}
+
 /// Writes until the condition holds. Returns the number of distinct snapshots offered.
 pub fn offers_until(
     cluster: &mut Cluster,

@@ -11,10 +11,12 @@ use strandline_disk::Disk as _;
 use strandline_replication::{Event, Refusal};
 
 use crate::common;
+use crate::common::Cluster;
 use crate::common::corrupt_state::{
     check_valid, cluster, cluster_of, corrupt_table, cut_power_throughout, files, fill, is_corrupt,
     read_all, replaced, write,
 };
+use crate::common::transfers::{damage_chunks, watched_round};
 
 /// Each file of the state gets a flipped bit at its start, middle or end, or is deleted.
 #[test]
@@ -86,6 +88,35 @@ fn intact_tables_are_not_sent() {
     cluster.reopen(id, true);
     assert!(cluster.disk(id).exists(&aside).unwrap(), "the corrupt file is kept");
     cluster.converge();
+}
+
+/// Regression: after each refusal, the leader took the follower for fit to lead.
+#[test]
+fn a_follower_that_refuses_snapshots_counts_as_corrupt_until_it_stops_asking() {
+    let mut cluster = cluster(4);
+    fill(&mut cluster);
+    let (leader, id) = cluster.elect_with_follower();
+    let path = corrupt_table(&mut cluster, id, 1, |_| 60);
+    cluster.open(id).unwrap();
+    read_all(&cluster, id);
+
+    let counts_as_corrupt =
+        |cluster: &Cluster| cluster.status(leader).peers.iter().any(|peer| peer.is_corrupt);
+    cluster.until("the follower has asked", counts_as_corrupt);
+    for _ in 0..300 {
+        watched_round(&mut cluster, |cluster| {
+            damage_chunks(cluster);
+            assert!(counts_as_corrupt(cluster));
+        });
+    }
+    assert!(cluster.status(id).snapshot_failure.is_some());
+
+    // The operator repairs the file, so no snapshot is ever installed.
+    cluster.crash(id, false);
+    cluster.disk(id).flip_bit(&path, 8 * 60);
+    cluster.open(id).unwrap();
+    cluster.until("the leader has forgotten it", |cluster| !counts_as_corrupt(cluster));
+    assert_eq!(replaced(&cluster, id), 0);
 }
 
 /// No peer can supply a snapshot, so opening fails with an error that names the file.

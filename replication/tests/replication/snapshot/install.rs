@@ -226,6 +226,46 @@ fn a_transfer_that_stalls_again_and_again_is_reported() {
     assert_eq!(cluster.status(away).snapshot_failure, None);
 }
 
+#[test]
+fn a_snapshot_that_is_withdrawn_again_and_again_is_reported() {
+    let (mut cluster, _, away) = left_behind(1, 5);
+    for _ in 0..400 {
+        common::transfers::watched_round(&mut cluster, |cluster| {
+            for envelope in &mut cluster.queue {
+                if let Body::Snapshot(SnapshotBody::Chunk { id, .. }) = envelope.message.body {
+                    envelope.message.body = Body::Snapshot(SnapshotBody::Gone { id });
+                }
+            }
+        });
+    }
+    let reason = cluster.status(away).snapshot_failure.unwrap();
+    assert!(reason.contains("the leader has withdrawn the snapshot"), "{reason}");
+
+    cluster.converge();
+    assert_eq!(cluster.status(away).snapshot_failure, None);
+}
+
+/// Regression: the leader took a checkpoint for a new offer after every heartbeat.
+#[test]
+fn a_follower_that_declines_offers_gets_one_in_each_election_timeout() {
+    let (mut cluster, _, _) = left_behind(1, 5);
+    let mut offered = BTreeSet::new();
+    for _ in 0..400 {
+        common::transfers::watched_round(&mut cluster, |cluster| {
+            common::transfers::damage_chunks(cluster);
+            for envelope in &cluster.queue {
+                if let Body::Snapshot(SnapshotBody::Offer { id, .. }) = envelope.message.body {
+                    offered.insert(id);
+                }
+            }
+        });
+    }
+
+    // An election timeout has 10 ticks.
+    assert!((10..=41).contains(&offered.len()), "{} offers", offered.len());
+    cluster.converge();
+}
+
 /// Rewrites the version in a manifest, which is file 0 of a snapshot. The manifest's header ends in
 /// its own CRC, so the CRC of the whole file does not change.
 fn with_format_version(manifest: &[u8], version: u16) -> Vec<u8> {
