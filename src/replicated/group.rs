@@ -216,7 +216,9 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// On another node, [`Error::Unavailable`](crate::Error::Unavailable) names the leader.
+    /// On another node, [`Error::Unavailable`](crate::Error::Unavailable) names the leader. After
+    /// [`Unknown`](crate::Error::Unknown), the leader, the preferred leader or both may have
+    /// changed.
     pub fn transfer_leadership(&self, to: u64) -> Result<()> {
         Ok(self.replica()?.real_host()?.group().transfer_leadership(NodeId(to))?)
     }

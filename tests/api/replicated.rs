@@ -327,6 +327,16 @@ fn a_node_that_needs_a_snapshot_converges_while_writes_continue() {
     let staging = cluster.dir(3).join("groups/1/state.incoming");
     std::os::unix::fs::symlink("missing", &staging).unwrap();
     let third = open(3);
+
+    // If the link leads to a file, the node cannot clean up either, which stops it.
+    let target = staging.with_file_name("missing");
+    std::fs::write(&target, "").unwrap();
+    let reason = wait_for(|| third.group().unwrap().status().unwrap().failure);
+    assert!(reason.contains("state.incoming"), "{reason}");
+    let _ = third.close();
+
+    std::fs::remove_file(target).unwrap();
+    let third = open(3);
     let failure = || third.group().unwrap().status().unwrap().snapshot_failure;
     let reason = wait_for(failure);
     assert!(reason.contains("state.incoming") && reason.contains("check this node"), "{reason}");
