@@ -75,6 +75,16 @@ impl Corruption {
         }
     }
 
+    /// Names the file as the user has named the store's directory `dir`. An error of the disk has
+    /// the `resolved` path instead, which is absolute and has no symbolic links.
+    pub(crate) fn rebase(&mut self, resolved: &Path, dir: &Path) {
+        if let Ok(rest) = Path::new(&self.file).strip_prefix(resolved)
+            && !self.is_in(dir)
+        {
+            self.file = dir.join(rest).display().to_string();
+        }
+    }
+
     /// Returns whether the corrupt file is `dir` or is inside it.
     pub(crate) fn is_in(&self, dir: &Path) -> bool {
         Path::new(&self.file).starts_with(dir)

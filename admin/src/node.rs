@@ -3,7 +3,7 @@
 //! | file | findings |
 //! |---|---|
 //! | `FENCED` | it exists, so the node refuses to start |
-//! | `RESTORED` | corrupt |
+//! | `RESTORED` | corrupt, or it lists a group whose directory is gone |
 //! | `cluster-map` | missing, corrupt or outdated, or it lists a replica whose directory is gone |
 //! | `hard-state` | missing, corrupt or outdated, or it belongs to another node |
 //! | the log | it does not reach the entry in `commit-point` |
@@ -12,18 +12,18 @@
 //! so that is no finding. The node's other files are hints, without which it starts.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use strandline_cli_common::error::{Error, Result};
-use strandline_disk::Disk;
-use strandline_engine::{Changes, EngineOptions, Entry, StateMachine};
+use strandline_engine::{Changes, EngineOptions, Entry, GroupId, StateMachine};
 use strandline_node::backup::Layout;
 use strandline_node::with_placement;
-use strandline_replication::cluster::{ControlConfig, Controller, MAP_FILE, check_cluster_version};
+use strandline_replication::cluster::{
+    ControlConfig, Controller, MAP_FILE, Placement, check_cluster_version,
+};
 use strandline_replication::{self as replication, Options, RaftReplica, ReplicaId};
 
 use crate::corruption::Corruption;
-use crate::store::{FENCED_FILE, HARD_STATE_FILE, OfflineStore, RESTORED_FILE};
+use crate::store::{FENCED_FILE, HARD_STATE_FILE, OfflineStore, RESTORED_FILE, stored_groups};
 
 /// The remedy for a lost cluster map.
 const FETCH_MAP: &str = "put the current cluster-map back, or start the node while the other nodes \
@@ -37,39 +37,30 @@ pub(crate) fn check_version(store: &OfflineStore) -> Result<()> {
         .map_err(|error| Error::Refused { reason: error.to_string() })
 }
 
-/// Returns the findings for the node as a whole, and for its replica of the selected group.
-/// `may_start` is whether the log and the tables permit a trial start.
-pub(crate) fn check(
-    store: &OfflineStore,
-    has_data: bool,
-    may_start: bool,
-) -> Result<Vec<Corruption>> {
+/// Returns the findings in the files that all groups share.
+pub(crate) fn check_shared(store: &OfflineStore) -> Result<Vec<Corruption>> {
     let dir = store.dir();
-    let mut found = Vec::new();
-    if let Err(error) = Layout::of_restored(dir) {
-        found.push(Corruption::in_file(&dir.join(RESTORED_FILE), error));
+    let stored = stored_groups(dir)?;
+    let missing = |expected: Vec<GroupId>, list: &str| {
+        let text = format!("{list} lists this replica, but its directory is missing or empty");
+        let missing = expected.into_iter().filter(|group| !stored.contains(group));
+        missing.map(|group| Corruption::in_file(&group.dir(dir), &text)).collect::<Vec<_>>()
+    };
+
+    let mut found = match Layout::of_restored(dir) {
+        Ok(layout) => missing(layout.map_or(Vec::new(), restored_groups), "the file RESTORED"),
+        Err(error) => vec![Corruption::in_file(&dir.join(RESTORED_FILE), error)],
+    };
+    if let Some(fence) = store.fence() {
+        found.push(Corruption::in_file(&dir.join(FENCED_FILE), &fence).with_remedy(fence));
     }
     if !store.is_of_node() {
         return Ok(found);
     }
 
-    if let Some(fence) = store.fence() {
-        found.push(Corruption::in_file(&dir.join(FENCED_FILE), &fence).with_remedy(fence));
-    }
-    let hard_state = check_hard_state(store, has_data)?;
-    let may_start = may_start && hard_state.is_none();
-    found.extend(hard_state);
-
-    let disk = strandline::copy_on_write(Arc::clone(store.disk()));
     let path = dir.join(MAP_FILE);
-    // The controller is never stepped, so its tick and its seed do not matter.
-    match Controller::open(Arc::clone(&disk), dir, ControlConfig::new(1000, 1)) {
-        Ok(Some(controller)) => {
-            found.extend(missing_replicas(dir, &controller));
-            if may_start {
-                found.extend(try_start(store, disk, &controller)?);
-            }
-        }
+    match open_map(store) {
+        Ok(Some(controller)) => found.extend(missing(bound_groups(&controller), "the cluster map")),
         // A node turns restored data into replicas before it saves its first map.
         Ok(None) if store.is_restored() => {}
         Ok(None) => {
@@ -82,39 +73,53 @@ pub(crate) fn check(
     Ok(found)
 }
 
-fn check_hard_state(store: &OfflineStore, has_data: bool) -> Result<Option<Corruption>> {
-    let path = store.file(HARD_STATE_FILE);
-    match replication::stored_replica(&**store.disk(), store.dir(), store.group()) {
-        // A new replica creates its log first, and restored data gets the file at its first start.
-        Ok(None) if has_data && !store.is_restored() => {
-            let text = "the file is missing, and the replica does not start without it";
-            Ok(Some(Corruption::in_file(&path, text)))
-        }
-        Ok(_) => Ok(None),
-        Err(error) => corruption_of(error, &path).map(Some),
-    }
-}
-
-/// Finds the replicas that the map has bound to a directory on this node which no longer exists.
-fn missing_replicas(dir: &Path, controller: &Controller) -> Vec<Corruption> {
-    let mut found = Vec::new();
-    for (group, plan) in &controller.map().groups {
-        let mut own = plan.replicas.iter().filter(|placement| placement.node() == controller.own());
-        let path = group.dir(dir);
-        if own.any(|placement| placement.directory.is_some()) && !path.exists() {
-            let text = "the cluster map lists this replica, but its directory is missing";
-            found.push(Corruption::in_file(&path, text));
-        }
-    }
-    found
-}
-
-/// Opens the replica as its node would, on a `disk` that keeps all changes in memory.
-fn try_start(
+/// Returns the findings for the replica of the selected group. `may_start` is whether its log and
+/// its tables permit a trial start.
+pub(crate) fn check_replica(
     store: &OfflineStore,
-    disk: Arc<dyn Disk>,
-    controller: &Controller,
+    has_data: bool,
+    may_start: bool,
 ) -> Result<Vec<Corruption>> {
+    // `check_shared` reports a map that cannot be opened.
+    let controller = open_map(store).ok().flatten();
+    let is_bound = controller.iter().flat_map(bound_groups).any(|group| group == store.group());
+
+    let path = store.file(HARD_STATE_FILE);
+    match (replication::stored_replica(&**store.disk(), store.dir(), store.group()), controller) {
+        (Err(error), _) => Ok(vec![corruption_of(error, &path)?]),
+        // A new replica creates its log first, and restored data gets the file at its first start.
+        (Ok(None), _) if is_bound || has_data && !store.is_restored() => {
+            let text = "the file is missing, and with it the replica's term and vote";
+            Ok(vec![Corruption::in_file(&path, text)])
+        }
+        (Ok(Some(_)), Some(controller)) if may_start => try_start(store, &controller),
+        (Ok(_), _) => Ok(Vec::new()),
+    }
+}
+
+fn open_map(store: &OfflineStore) -> replication::Result<Option<Controller>> {
+    // The controller is never stepped, so its tick and its seed do not matter.
+    Controller::open(store.scratch_disk(), store.dir(), ControlConfig::new(1000, 1))
+}
+
+/// Returns the groups whose replica the map has bound to a directory on this node. That happens
+/// only after the replica has saved its hard state.
+fn bound_groups(controller: &Controller) -> Vec<GroupId> {
+    let is_bound = |one: &Placement| one.node() == controller.own() && one.directory.is_some();
+    let groups = controller.map().groups.iter();
+    groups.filter(|(_, plan)| plan.replicas.iter().any(is_bound)).map(|(id, _)| *id).collect()
+}
+
+/// Returns the groups that a restore has written.
+fn restored_groups(layout: Layout) -> Vec<GroupId> {
+    match &layout.share {
+        Some(share) => share.own_groups().collect(),
+        None => layout.groups().map(|(id, _)| id).collect(),
+    }
+}
+
+/// Opens the replica as its node would, on a disk that keeps all changes in memory.
+fn try_start(store: &OfflineStore, controller: &Controller) -> Result<Vec<Corruption>> {
     let map = controller.map();
     let own = controller.own();
     let mut db = EngineOptions { group: store.group(), background: false, ..Default::default() };
@@ -129,13 +134,20 @@ fn try_start(
     };
 
     let options = with_placement(options, map, own);
-    match RaftReplica::open(disk, store.dir(), options, Box::new(Unused)) {
+    match RaftReplica::open(store.scratch_disk(), store.dir(), options, Box::new(Unused)) {
         Ok(replica) => {
             let outdated = replica.repairs().outdated.iter().map(|path| {
                 Corruption::in_file(path, "it is older than the other files of its replica")
                     .with_remedy("start the node, which repairs its outdated files")
             });
-            Ok(outdated.collect())
+            let mut found = outdated.collect::<Vec<_>>();
+
+            // With peers, a replica also opens if it has to give up its tables or all its files.
+            let dir = store.group().dir(store.dir());
+            let set_aside = replica.repairs().set_aside.iter();
+            found.extend(set_aside.map(|aside| Corruption::in_file(&dir, &aside.reason)));
+            found.extend(replica.engine().corruption().map(Corruption::of).transpose()?);
+            Ok(found)
         }
         Err(error) => Ok(vec![corruption_of(error, &store.group().dir(store.dir()))?]),
     }

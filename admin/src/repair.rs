@@ -21,7 +21,7 @@ use strandline_wal::{Lsn, Positions, Salvage, Tail};
 
 use crate::corruption::Corruption;
 use crate::owner::Owner;
-use crate::store::{COMMIT_POINT_FILE, OfflineStore, StoreArgs};
+use crate::store::{COMMIT_POINT_FILE, OfflineStore, Scope, StoreArgs};
 use crate::verify::{self, describe_flushed, verify_store};
 
 /// The arguments of `repair`.
@@ -41,7 +41,7 @@ pub struct RepairArgs {
     /// Repair locally even though this is a replica, because no other node has the data.
     #[arg(long)]
     without_peers: bool,
-    /// Print one JSON object for each group.
+    /// Print one JSON object for each report.
     #[arg(long)]
     json: bool,
 }
@@ -49,18 +49,23 @@ pub struct RepairArgs {
 /// Runs the repair. Returns whether the store needs no repair now, even if this one has discarded
 /// entries with the user's consent.
 pub(crate) fn run(args: &RepairArgs, owner: &dyn Owner) -> Result<bool> {
-    let groups = args.store.each_group()?;
-    if args.apply && groups.len() > 1 {
+    let selections = args.store.each_report()?;
+    let has_several = selections.len() > 1;
+    if args.apply && has_several {
         let reason = "the directory holds several groups: select one with --group".into();
         return Err(Error::Usage { reason });
     }
 
     let mut is_good = true;
-    for store in groups {
+    for store in selections {
         let args = RepairArgs { store, ..args.clone() };
         let report = repair(&args, owner)?;
-        args.store.print(args.json, &report.text(), report.json(&args.store.dir));
         is_good &= report.is_good();
+
+        let is_shared = args.store.scope == Scope::Shared;
+        if !(is_shared && has_several && report.is_good()) {
+            args.store.print(args.json, &report.text(is_shared), report.json(&args.store.dir));
+        }
     }
     Ok(is_good)
 }
@@ -133,7 +138,11 @@ fn repair(args: &RepairArgs, owner: &dyn Owner) -> Result<Report> {
         }
         _ => salvage,
     };
-    let salvage = judged(Salvage::plan(&**store.disk(), &store.log(), needed)?);
+    let plan = |store: &OfflineStore| match store.scope() {
+        Scope::Shared => Ok(Salvage::default()),
+        _ => Salvage::plan(&*store.scratch_disk(), &store.log(), needed),
+    };
+    let salvage = judged(plan(&store)?);
 
     let peer = peer(&found, &store).filter(|_| !args.without_peers);
     let mut report = Report {
@@ -181,9 +190,7 @@ fn repair(args: &RepairArgs, owner: &dyn Owner) -> Result<Report> {
             report.left = left.other_corruptions.len();
             report.remedy = peer.or_else(|| remedy(&left, &store));
             // Corrupt log entries do not count if the tables already hold them.
-            if !left.log_corruptions.is_empty()
-                && Salvage::plan(&**store.disk(), &store.log(), needed)?.is_needed()
-            {
+            if !left.log_corruptions.is_empty() && plan(&store)?.is_needed() {
                 report.left += left.log_corruptions.len();
             }
         }
@@ -345,13 +352,16 @@ impl Report {
         }
     }
 
-    fn text(&self) -> String {
+    fn text(&self, is_shared: bool) -> String {
         let salvage = &self.salvage;
         let mut text = String::new();
         for corruption in self.log_corruptions.iter().chain(&self.other_corruptions) {
             text += &corruption.line();
         }
-        text += &format!("the tables hold everything up to {}\n", describe_flushed(self.flushed));
+        if !is_shared {
+            let flushed = describe_flushed(self.flushed);
+            text += &format!("the tables hold everything up to {flushed}\n");
+        }
         if let Tail::Suspect { path, offset, first } = &salvage.tail {
             text += &format!(
                 "suspect: {} from offset {offset} on: position {first} and later were being \

@@ -42,25 +42,49 @@ pub const SERVER_KEYSPACES: [(&str, KeyspaceId); 3] =
     [("expiry", KeyspaceId(1)), ("replies", KeyspaceId(2)), ("elements", KeyspaceId(3))];
 
 /// The argument that selects a store.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub(crate) struct StoreArgs {
     /// The store's directory.
     pub(crate) dir: PathBuf,
     /// Only this group of a cluster node. The default is every group in the directory.
     #[arg(long, value_name = "ID")]
     pub(crate) group: Option<u64>,
+    #[arg(skip)]
+    pub(crate) scope: Scope,
+}
+
+/// The files that one report covers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// One group, and the files that all groups share, such as the cluster map.
+    #[default]
+    Whole,
+    /// One of several groups.
+    Group,
+    /// Only the shared files.
+    Shared,
 }
 
 impl StoreArgs {
-    /// Returns one selection for each group that this one covers. The group stays unnamed if the
-    /// directory holds only the first.
-    pub(crate) fn each_group(&self) -> Result<Vec<StoreArgs>> {
-        let stored = GroupId::stored_in(&self.dir);
-        let stored = stored.map_err(Error::path("look for a store in", &self.dir))?;
-        if self.group.is_some() || stored.iter().all(|group| *group == GroupId::FIRST) {
-            return Ok(vec![self.clone()]);
-        }
-        Ok(stored.iter().map(|group| StoreArgs { group: Some(group.0), ..self.clone() }).collect())
+    /// Returns one selection for each report. Unless there is exactly one group, the shared files
+    /// get the last. The group stays unnamed if the directory holds only the first.
+    pub(crate) fn each_report(&self) -> Result<Vec<StoreArgs>> {
+        let select = |group: Option<&GroupId>, scope| StoreArgs {
+            dir: self.dir.clone(),
+            group: group.map(|group| group.0),
+            scope,
+        };
+
+        Ok(match &stored_groups(&self.dir)?[..] {
+            _ if self.group.is_some() => vec![self.clone()],
+            [] if lists_groups(&self.dir) => vec![select(None, Scope::Shared)],
+            [] | [GroupId::FIRST] => vec![self.clone()],
+            [only] => vec![select(Some(only), Scope::Whole)],
+            several => {
+                let groups = several.iter().map(|group| select(Some(group), Scope::Group));
+                groups.chain([select(None, Scope::Shared)]).collect()
+            }
+        })
     }
 
     /// The selected group.
@@ -68,11 +92,13 @@ impl StoreArgs {
         self.group.map_or(GroupId::FIRST, GroupId)
     }
 
-    /// Prints the findings for the selected group, as text under a heading or as one line of JSON.
+    /// Prints the report, as text under a heading or as one line of JSON.
     pub(crate) fn print(&self, as_json: bool, text: &str, mut json: serde_json::Value) {
-        json["group"] = self.group().0.into();
+        let is_shared = self.scope == Scope::Shared;
+        json["group"] = (!is_shared).then_some(self.group().0).into();
         match (as_json, self.group) {
             (true, _) => outln!("{json}"),
+            (false, None) if is_shared => out!("the node's own files:\n{text}"),
             (false, Some(group)) => out!("group {group}:\n{text}"),
             (false, None) => out!("{text}"),
         }
@@ -90,6 +116,8 @@ impl StoreArgs {
 pub struct OfflineStore {
     dir: PathBuf,
     group: GroupId,
+    scope: Scope,
+    is_of_node: bool,
     disk: Arc<dyn Disk>,
     lock: Option<fs::File>,
     /// A running node locks only the logs that it has open, but always its cluster map.
@@ -101,14 +129,21 @@ impl OfflineStore {
     pub(crate) fn open(args: &StoreArgs) -> Result<OfflineStore> {
         let dir = args.dir.clone();
         let group = args.group();
-        let log = find_log(&dir, group)?;
+        let scope = args.scope;
+        let stored = stored_groups(&dir)?;
+        let is_of_node =
+            dir.join(MAP_FILE).exists() || stored.iter().any(|group| has_raft_files(&dir, *group));
+        if scope != Scope::Shared {
+            check_exists(&dir, group, &stored)?;
+        }
+
         let disk = reading_disk(&dir)?;
         let _map_lock = lock(&dir.join(MAP_LOCK_FILE))?;
-        let lock = lock(&log.join(LOCK_FILE))?;
+        let lock = lock(&group.log_dir(&dir).join(LOCK_FILE))?;
 
         // The part that has been restored is valid, and may be empty.
         Engine::refuse_incomplete_restore(&*disk, &dir)?;
-        Ok(OfflineStore { dir, group, disk, lock, _map_lock })
+        Ok(OfflineStore { dir, group, scope, is_of_node, disk, lock, _map_lock })
     }
 
     /// The directory that the user has named.
@@ -121,9 +156,19 @@ impl OfflineStore {
         &self.disk
     }
 
+    /// Returns a disk that keeps all changes in memory. The log opens its segments for writing even
+    /// to check them, which the real disk refuses if the directory is read-only.
+    pub(crate) fn scratch_disk(&self) -> Arc<dyn Disk> {
+        strandline::copy_on_write(Arc::clone(&self.disk))
+    }
+
     /// The selected group.
     pub fn group(&self) -> GroupId {
         self.group
+    }
+
+    pub(crate) fn scope(&self) -> Scope {
+        self.scope
     }
 
     /// The path of a file in the group's directory.
@@ -144,8 +189,7 @@ impl OfflineStore {
     /// Whether a node of a cluster has used the directory. One file proves that, so that the loss
     /// of the others is noticed.
     pub fn is_of_node(&self) -> bool {
-        self.dir.join(MAP_FILE).exists()
-            || [HARD_STATE_FILE, COMMIT_POINT_FILE].iter().any(|name| self.file(name).exists())
+        self.is_of_node
     }
 
     /// Says why the node was fenced, and what to do, if it was. Such a node refuses to start.
@@ -216,16 +260,49 @@ impl OfflineStore {
     }
 }
 
-/// Returns the log directory of a group of the store in `dir`.
-fn find_log(dir: &Path, group: GroupId) -> Result<PathBuf> {
-    let log = group.log_dir(dir);
-    if log.is_dir() || group.state_dir(dir).is_dir() {
-        return Ok(log);
+/// Whether a file in `dir` says which groups it should have.
+fn lists_groups(dir: &Path) -> bool {
+    dir.join(MAP_FILE).exists() || dir.join(RESTORED_FILE).exists()
+}
+
+fn has_raft_files(dir: &Path, group: GroupId) -> bool {
+    [HARD_STATE_FILE, COMMIT_POINT_FILE].iter().any(|name| group.dir(dir).join(name).exists())
+}
+
+/// Lists the groups in `dir`. A crash while a node creates a replica leaves directories without any
+/// data. They do not count if the loss of a group would be noticed.
+pub(crate) fn stored_groups(dir: &Path) -> Result<Vec<GroupId>> {
+    // A directory that cannot be read counts, so that its check reports the error.
+    let has_file = |dir: PathBuf, ending: &str| match fs::read_dir(dir) {
+        Ok(files) => {
+            files.flatten().any(|file| file.file_name().to_string_lossy().ends_with(ending))
+        }
+        Err(error) => error.kind() != std::io::ErrorKind::NotFound,
+    };
+
+    let mut stored = GroupId::stored_in(dir).map_err(Error::path("look for a store in", dir))?;
+    if lists_groups(dir) {
+        stored.retain(|group| {
+            has_raft_files(dir, *group)
+                || has_file(group.log_dir(dir), ".segment")
+                || has_file(group.state_dir(dir), "")
+        });
     }
+    Ok(stored)
+}
+
+/// Fails unless `dir`, which has the `stored` groups, holds files of `group`.
+fn check_exists(dir: &Path, group: GroupId, stored: &[GroupId]) -> Result<()> {
+    let log = group.log_dir(dir);
+    let has_files = log.is_dir() || group.state_dir(dir).is_dir() || has_raft_files(dir, group);
+    if has_files && stored.contains(&group) {
+        return Ok(());
+    }
+
     // Report a missing or unreadable directory as such, not as one without a store.
     let found = fs::read_dir(dir).and_then(|_| log.try_exists());
     found.map_err(Error::path("look for a store in", dir))?;
-    if GroupId::stored_in(dir).is_ok_and(|stored| !stored.is_empty() && !stored.contains(&group)) {
+    if (lists_groups(dir) || !stored.is_empty()) && !stored.contains(&group) {
         let reason = format!("{} holds no replica of group {group}", dir.display());
         return Err(Error::Refused { reason });
     }
@@ -264,7 +341,8 @@ mod tests {
 
     #[test]
     fn commands_are_quoted_for_the_shell() {
-        let command = |dir: &str| StoreArgs { dir: dir.into(), group: None }.command("repair");
+        let command =
+            |dir: &str| StoreArgs { dir: dir.into(), ..StoreArgs::default() }.command("repair");
         assert_eq!(command("/srv/tide"), "store-admin repair /srv/tide");
         assert_eq!(command("it's mine"), r#"store-admin repair "it's mine""#);
     }

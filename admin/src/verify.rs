@@ -5,28 +5,29 @@
 //! programs out meanwhile. It refuses to check a running store, whose files change constantly.
 //!
 //! An outdated file has valid checksums, and only a comparison with other files exposes it. A start
-//! makes those comparisons. So that they exist only once, the last step of the check is a *trial
-//! start*, on a disk that keeps all changes in memory.
+//! makes those comparisons. So that they exist only once, the check of a replica, or of a store with
+//! a journal, ends with a *trial start*, on a disk that keeps all changes in memory.
 
 use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
-use strandline_cli_common::error::Result;
+use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::progress_bar;
+use strandline_engine::GroupId;
 use strandline_wal::{Lsn, Salvage, Tail};
 
 use crate::corruption::Corruption;
 use crate::owner::{OwnFiles, Owner};
-use crate::store::{OfflineStore, StoreArgs};
+use crate::store::{OfflineStore, Scope, StoreArgs};
 
 /// The arguments of `verify`.
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
     #[command(flatten)]
     store: StoreArgs,
-    /// Print one JSON object for each group.
+    /// Print one JSON object for each report.
     #[arg(long)]
     json: bool,
 }
@@ -34,10 +35,19 @@ pub struct VerifyArgs {
 /// Runs the check, and returns whether nothing is corrupt.
 pub(crate) fn run(args: &VerifyArgs, owner: &dyn Owner) -> Result<bool> {
     let mut is_valid = true;
-    for group in args.store.each_group()? {
-        let report = verify_store(&open(&group, owner)?, owner, args.json)?;
-        group.print(args.json, &report.text(&group), report.json(&group.dir));
-        is_valid &= report.corruptions().count() == 0;
+    let selections = args.store.each_report()?;
+    for store in &selections {
+        let report = verify_store(&open(store, owner)?, owner, args.json)?;
+        let is_clean = report.corruptions().count() == 0;
+        is_valid &= is_clean;
+
+        if store.scope != Scope::Shared {
+            store.print(args.json, &report.text(store), report.json(&store.dir));
+        } else if !is_clean || selections.len() == 1 {
+            let corruptions = &report.other_corruptions;
+            let json = json!({"dir": store.dir.display().to_string(), "corruptions": corruptions});
+            store.print(args.json, &report.shared_text(store), json);
+        }
     }
     Ok(is_valid)
 }
@@ -87,7 +97,7 @@ pub(crate) struct Report {
     pub(crate) own: OwnFiles,
 }
 
-/// Reads and checks every file of a locked store. `is_quiet` hides the progress bar.
+/// Reads and checks every file in the scope of a locked store. `is_quiet` hides the progress bar.
 ///
 /// # Errors
 ///
@@ -97,10 +107,35 @@ pub(crate) fn verify_store(
     owner: &dyn Owner,
     is_quiet: bool,
 ) -> Result<Report> {
+    let mut report = Report { flushed: Some(0), ..Report::default() };
+    if store.scope() != Scope::Shared {
+        check_group(store, owner, is_quiet, &mut report)?;
+    }
+    if store.scope() != Scope::Group {
+        let mut own = owner.check_files(store, false)?.corruptions;
+        own.retain(|one| !one.is_in(&GroupId::parent_dir(store.dir())));
+        report.other_corruptions.extend(own);
+        #[cfg(feature = "replicated")]
+        report.other_corruptions.extend(crate::node::check_shared(store)?);
+    }
+
+    // `repair` tells by a file's path whether the log may be the only good copy of the tables.
+    let resolved = store.dir().canonicalize().map_err(Error::path("resolve", store.dir()))?;
+    for corruption in &mut report.other_corruptions {
+        corruption.rebase(&resolved, store.dir());
+    }
+    Ok(report)
+}
+
+fn check_group(
+    store: &OfflineStore,
+    owner: &dyn Owner,
+    is_quiet: bool,
+    report: &mut Report,
+) -> Result<()> {
     let bar = progress_bar(is_quiet).with_message("reading the tables");
     bar.set_length(3);
     bar.enable_steady_tick(Duration::from_secs(1));
-    let mut report = Report { flushed: Some(0), ..Report::default() };
     let has_manifest = report.read_state(store)?;
 
     bar.inc(1);
@@ -110,6 +145,7 @@ pub(crate) fn verify_store(
     bar.inc(1);
     bar.set_message("comparing the files");
     report.own = owner.check_files(store, report.last > 0)?;
+    report.own.corruptions.retain(|one| one.is_in(&GroupId::parent_dir(store.dir())));
     report.other_corruptions.append(&mut report.own.corruptions);
     // A replica that stopped during a full sync resumes it at start-up, so a mismatch is expected.
     if report.own.pending_copy.is_none() {
@@ -121,16 +157,16 @@ pub(crate) fn verify_store(
         report.other_corruptions.extend(check_journal(store)?);
     }
     #[cfg(feature = "replicated")]
-    {
+    if store.is_of_node() {
         let has_data = report.last > 0 || report.flushed != Some(0);
-        report.other_corruptions.extend(crate::node::check(store, has_data, may_start)?);
+        report.other_corruptions.extend(crate::node::check_replica(store, has_data, may_start)?);
     }
 
     let log = store.log();
     if log.is_dir() && report.first <= 1 && !report.other_corruptions.is_empty() {
         report.names_tables = strandline_engine::may_name_tables(&**store.disk(), &log);
     }
-    Ok(report)
+    Ok(())
 }
 
 /// Checks the journal of unsynced writes, which a local store leaves behind if its process dies.
@@ -182,7 +218,7 @@ impl Report {
             return Ok(());
         }
 
-        let found = strandline_wal::verify(&**store.disk(), &log)?;
+        let found = strandline_wal::verify(&*store.scratch_disk(), &log)?;
         self.segments = found.segments;
         self.footers = found.footers;
         self.groups = found.groups;
@@ -204,7 +240,7 @@ impl Report {
         if self.log_corruptions.is_empty() {
             return Ok(true);
         }
-        let plan = Salvage::plan(&**store.disk(), &store.log(), Lsn(flushed + 1))?;
+        let plan = Salvage::plan(&*store.scratch_disk(), &store.log(), Lsn(flushed + 1))?;
         Ok(!plan.is_needed() && plan.blocked_reason.is_none())
     }
 
@@ -293,12 +329,18 @@ impl Report {
             (0, Tail::Suspect { first, .. }) => {
                 format!("every record before position {first} and every table is valid\n")
             }
-            (count, _) => format!(
-                "{count} corrupt; `{}` shows what can be repaired and what would be lost\n",
-                store.command("repair")
-            ),
+            (count, _) => summary(count, store),
         };
         text
+    }
+
+    /// The text for the files that all groups share.
+    fn shared_text(&self, store: &StoreArgs) -> String {
+        let lines = self.corruptions().map(Corruption::line).collect::<String>();
+        match self.corruptions().count() {
+            0 => "they are valid, and the node has no replica\n".into(),
+            count => lines + &summary(count, store),
+        }
     }
 
     fn json(&self, dir: &Path) -> Value {
@@ -322,6 +364,13 @@ impl Report {
     }
 }
 
+fn summary(corruptions: usize, store: &StoreArgs) -> String {
+    let command = store.command("repair");
+    format!(
+        "{corruptions} corrupt; `{command}` shows what can be repaired and what would be lost\n"
+    )
+}
+
 /// Describes a suspect tail as JSON, and any other as null.
 pub(crate) fn suspect_tail(tail: &Tail) -> Value {
     let Tail::Suspect { path, offset, first } = tail else { return Value::Null };
@@ -339,8 +388,7 @@ mod tests {
     use crate::Library;
     use std::fs;
     use std::os::unix::fs::FileExt;
-    use strandline_cli_common::error::Error;
-    use strandline_engine::{Engine, EngineOptions, GroupId, KeyspaceId, state_dir};
+    use strandline_engine::{Engine, EngineOptions, KeyspaceId, state_dir};
     use tempfile::TempDir;
 
     /// Creates a closed store with a few keys in a table and one in the log.
@@ -360,7 +408,7 @@ mod tests {
     }
 
     fn args(temp: &TempDir) -> StoreArgs {
-        StoreArgs { dir: temp.path().to_path_buf(), group: None }
+        StoreArgs { dir: temp.path().to_path_buf(), ..StoreArgs::default() }
     }
 
     fn verify_group(args: &StoreArgs) -> Result<Report> {
@@ -383,7 +431,9 @@ mod tests {
         db.flush().unwrap();
         db.close().unwrap();
         flip_bit(&GroupId(12).state_dir(temp.path()), "table", 3);
-        let [first, other] = &args(&temp).each_group().unwrap()[..] else { panic!("two groups") };
+        let [first, other, _] = &args(&temp).each_report().unwrap()[..] else {
+            panic!("two groups")
+        };
         assert_eq!(verify_group(first).unwrap().other_corruptions, []);
         let text = verify_group(other).unwrap().text(other);
         assert!(text.contains("groups/12/state") && text.contains("--group 12"), "{text}");

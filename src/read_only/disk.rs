@@ -34,6 +34,8 @@ pub(super) struct CopyOnWrite {
     real: Arc<dyn Disk>,
     /// The files that were opened for writing, and `None` for those that were removed.
     changed: Mutex<BTreeMap<PathBuf, Option<Arc<Shadow>>>>,
+    /// The directories that were created, and thus need not exist on the real disk.
+    created: Mutex<BTreeSet<PathBuf>>,
     /// The number of tables that were opened.
     tables: AtomicUsize,
     descriptors: Descriptors,
@@ -42,7 +44,8 @@ pub(super) struct CopyOnWrite {
 impl CopyOnWrite {
     pub(super) fn new(real: Arc<dyn Disk>, descriptors: Descriptors) -> Self {
         lock(&descriptors).retain(|file| file.strong_count() > 0);
-        Self { real, changed: Mutex::default(), tables: AtomicUsize::new(0), descriptors }
+        let tables = AtomicUsize::new(0);
+        Self { real, changed: Mutex::default(), created: Mutex::default(), tables, descriptors }
     }
 
     /// Opens a table with a descriptor of its own if possible, because the writer may remove it.
@@ -100,12 +103,18 @@ impl CopyOnWrite {
 }
 
 impl Disk for CopyOnWrite {
-    fn create_dir_all(&self, _: &Path) -> DiskResult<()> {
+    fn create_dir_all(&self, dir: &Path) -> DiskResult<()> {
+        lock(&self.created).insert(dir.into());
         Ok(())
     }
 
     fn list(&self, dir: &Path) -> DiskResult<Vec<String>> {
-        let mut names = BTreeSet::from_iter(self.real.list(dir)?);
+        let mut names = match self.real.list(dir) {
+            Err(error) if error.is_not_found() && lock(&self.created).contains(dir) => {
+                BTreeSet::new()
+            }
+            names => BTreeSet::from_iter(names?),
+        };
         for (path, file) in
             lock(&self.changed).iter().filter(|(path, _)| path.parent() == Some(dir))
         {

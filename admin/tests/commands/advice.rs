@@ -102,6 +102,26 @@ fn tables_are_rebuilt_from_a_complete_log() {
     }
 }
 
+/// The disk reports a missing table under its resolved path, and not under the one that was given.
+#[test]
+fn a_missing_table_protects_the_log_under_any_name_of_the_directory() {
+    let dir = store();
+    let db = open(dir.path());
+    db.flush().unwrap();
+    db.close().unwrap();
+    let segment = file(&log_dir(dir.path()), "segment", |bytes| bytes[6] == 2);
+    let mut corrupt = fs::read(&segment).unwrap();
+    corrupt[1 << 20] ^= 1;
+    fs::write(&segment, &corrupt).unwrap();
+    fs::remove_file(file(&state_dir(dir.path()), "table", |_| true)).unwrap();
+
+    let links = TempDir::new().unwrap();
+    let link = links.path().join("store");
+    std::os::unix::fs::symlink(dir.path(), &link).unwrap();
+    assert_exit(run("repair --apply", &link), 1, "the only good copy");
+    assert!(fs::read(&segment).unwrap() == corrupt, "nothing is changed");
+}
+
 /// The log may hold the only good copy of the data in a corrupt table.
 #[test]
 fn the_log_is_untouched_while_a_table_is_corrupt() {

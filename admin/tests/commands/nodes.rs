@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 use strandline::replicated::{Node, NodeOptions};
 use strandline::{Db, Result};
+use strandline_engine::{Engine, EngineOptions};
+use strandline_node::backup::Layout;
 use tempfile::TempDir;
 
 use crate::{Files, assert_exit, contents, run};
@@ -150,6 +152,65 @@ fn each_file_that_a_start_needs_is_verified() {
     assert_exit(alone.run("verify"), 1, "fenced: it was rolled back");
     let output = assert_exit(alone.run("repair"), 1, "nothing was changed: this node is fenced");
     assert!(!output.contains("move the directory away"), "{output}");
+}
+
+#[test]
+fn a_finding_in_the_shared_files_is_reported_once() {
+    let alone = Alone::new();
+    alone.damage("/cluster-map", Damage::Missing);
+    for arguments in ["verify", "verify --json", "repair", "repair --json"] {
+        let output = assert_exit(alone.run(arguments), 1, "");
+        assert_eq!(output.matches("the file is missing").count(), 1, "{output}");
+        assert!(output.contains("the node's own files:") || output.contains(r#""group":null"#));
+    }
+}
+
+#[test]
+fn lost_replicas_are_findings_even_if_none_is_left() {
+    let alone = Alone::new();
+    alone.damage("/groups/", Damage::Missing);
+    // This is the mount point of a volume.
+    fs::create_dir_all(alone.path("groups/2")).unwrap();
+    for arguments in ["verify", "repair", "repair --apply --without-peers"] {
+        let output = assert_exit(alone.run(arguments), 1, "groups/1: the cluster map lists");
+        assert!(output.contains("groups/2: the cluster map lists"), "{output}");
+    }
+
+    alone.damage("groups/2/log", Damage::Missing);
+    fs::remove_dir_all(alone.path("groups/2/state")).unwrap();
+    assert_exit(alone.run("verify"), 1, "no log: files are missing");
+}
+
+#[test]
+fn directories_that_a_start_creates_are_no_finding() {
+    let alone = Alone::new();
+    // The node was killed while it was creating these replicas.
+    fs::create_dir_all(alone.path("groups/3")).unwrap();
+    fs::create_dir_all(alone.path("groups/4/log")).unwrap();
+    assert_exit(alone.run("verify"), 0, "");
+    assert_exit(alone.run("repair"), 0, "");
+
+    // `repair` recommends this for corrupt tables if the log has every entry.
+    alone.damage("groups/1/state", Damage::Missing);
+    assert_exit(alone.run("verify"), 0, "");
+    assert_eq!(alone.read("flushed").unwrap().unwrap(), b"current");
+}
+
+/// The new cluster would start with an empty replica in place of the lost one.
+#[test]
+fn a_restored_directory_must_have_all_its_groups() {
+    let dir = TempDir::new().unwrap();
+    Engine::open(dir.path(), EngineOptions::default()).unwrap().close().unwrap();
+    let mut layout = Layout::standalone();
+    fs::write(dir.path().join("RESTORED"), layout.encode()).unwrap();
+    assert_exit(run("verify", dir.path()), 0, "");
+
+    let mut orders = layout.databases["default"].clone();
+    orders.groups = [(2, orders.groups[&1].clone())].into();
+    layout.databases.insert("orders".into(), orders);
+    layout.last_group = 2;
+    fs::write(dir.path().join("RESTORED"), layout.encode()).unwrap();
+    assert_exit(run("verify", dir.path()), 1, "groups/2: the file RESTORED lists");
 }
 
 /// Only the commit point shows that such a log has lost its end.

@@ -1,7 +1,9 @@
 //! The program as a whole, and the directories that it refuses.
 
 use std::fs;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 
 use serde_json::Value;
@@ -10,7 +12,7 @@ use strandline_disk::{Disk, RealDisk};
 use strandline_engine::{Engine, EngineOptions, RESTORING_FILE, state_dir};
 use tempfile::TempDir;
 
-use crate::{assert_exit, contents, run};
+use crate::{assert_exit, binary, contents, run};
 
 /// Creates a closed store of the library with one table.
 fn store() -> TempDir {
@@ -65,6 +67,31 @@ fn an_open_store_and_an_unfinished_restore_are_refused() {
 
     fs::write(dir.path().join(RESTORING_FILE), "").unwrap();
     assert_refused(dir.path(), "restore");
+}
+
+#[test]
+fn a_store_without_write_permission_can_be_checked() {
+    const NOBODY: u32 = 65534;
+
+    // Root may write any file. Another user may be unable to reach the program where it was built.
+    let dir = store();
+    let program = dir.path().join("store-admin");
+    let copied = Command::new("cp").arg(binary().get_program()).arg(&program).status();
+    assert!(copied.unwrap().success());
+    let chmod = |mode| Command::new("chmod").args(["-R", mode]).arg(dir.path()).status().unwrap();
+    assert!(chmod("a+rX,a-w").success());
+
+    for subcommand in ["verify", "repair"] {
+        let mut command = Command::new(&program);
+        if rustix::process::geteuid().is_root() {
+            command.uid(NOBODY);
+        }
+        match command.arg(subcommand).arg(dir.path()).output() {
+            Ok(output) => assert!(output.status.success(), "{output:?}"),
+            Err(error) => println!("skipped: cannot run a copy of the program: {error}"),
+        }
+    }
+    assert!(chmod("u+w").success());
 }
 
 #[test]
