@@ -193,8 +193,7 @@ impl<'a> Call<'a> {
                     }
                 }
                 Err(
-                    strandline_wal::Error::OutOfRange { .. }
-                    | strandline_wal::Error::Truncated,
+                    strandline_wal::Error::OutOfRange { .. } | strandline_wal::Error::Truncated,
                 ) => records = wal.iter(wal.first()),
                 Err(error) => return Err(error.into()),
             }

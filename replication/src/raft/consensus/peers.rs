@@ -159,6 +159,7 @@ impl Consensus {
 
         match raw.get_msg_type() {
             MessageType::MsgHeartbeatResponse if is_for_leader => {
+                self.forget_appends_before_gap(peer);
                 let Some(append) = self.empty_append_to_paused(peer) else {
                     return self.node.step(raw);
                 };
@@ -172,6 +173,18 @@ impl Consensus {
                 Ok(())
             }
             _ => self.node.step(raw),
+        }
+    }
+
+    /// Empties the window of a peer whose next entry has been trimmed. It needs a snapshot whether
+    /// or not its appends have arrived, and raft-rs sends none while the window is full.
+    fn forget_appends_before_gap(&mut self, peer: u64) {
+        let first = self.log().first();
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(peer)
+            && progress.state == ProgressState::Replicate
+            && progress.next_idx < first
+        {
+            progress.become_probe();
         }
     }
 

@@ -5,11 +5,14 @@ use strandline_replication::{Body, Envelope, Event};
 
 use crate::common::{Cluster, IDLE};
 
-/// Returns a cluster that never trims the entries that a follower lacks, its leader and a follower.
-fn cluster(window: u32) -> (Cluster, u64, u64) {
+/// A limit on the log that keeps all the entries that a follower lacks.
+const ALL: u64 = 1 << 30;
+
+/// Returns a cluster, its leader and a follower.
+fn cluster(window: u32, retention_bytes_max: u64) -> (Cluster, u64, u64) {
     let mut cluster = Cluster::of(&[1, 2, 3], 5, |options| {
         options.in_flight_messages_max = window;
-        options.retention_bytes_max = 1 << 30;
+        options.retention_bytes_max = retention_bytes_max;
         options.uncommitted_len_max = 16 << 20;
         options.db = EngineOptions { background: false, ..EngineOptions::default() };
         options.db.wal.segment_size = 2 << 20;
@@ -22,19 +25,25 @@ fn cluster(window: u32) -> (Cluster, u64, u64) {
 
 /// Regression: the lost appends filled the window, and each heartbeat freed only one of them.
 #[test]
-fn a_follower_that_has_lost_a_full_window_gets_entries_after_one_heartbeat() {
-    let (mut cluster, leader, follower) = cluster(256);
-    cluster.crash(follower, false);
-    cluster.write_rounds(leader, 300, &[]);
+fn a_follower_that_has_lost_a_full_window_gets_entries_or_a_snapshot_after_one_heartbeat() {
+    for is_trimmed in [false, true] {
+        let (mut cluster, leader, follower) = cluster(256, if is_trimmed { 4 << 20 } else { ALL });
+        cluster.crash(follower, false);
+        cluster.write_rounds(leader, 300, &[]);
 
-    // The window shrinks once the follower's next entry has left the leader's cache of 16 MiB.
-    cluster.write_rounds(leader, 70, &[&[IDLE, &vec![7; 256 << 10]].concat()]);
+        // The window shrinks once the follower's next entry has left the leader's cache of 16 MiB.
+        cluster.write_rounds(leader, 70, &[&[IDLE, &vec![7; 256 << 10]].concat()]);
+        if is_trimmed {
+            cluster.replica(leader).engine().flush().unwrap();
+            cluster.until("trimmed", |cluster| cluster.status(leader).first.0 > 300);
+        }
 
-    cluster.open(follower).unwrap();
-    let before = cluster.status(follower).last;
-    cluster.rounds(10);
-    assert!(cluster.status(follower).last > before);
-    cluster.converge();
+        cluster.open(follower).unwrap();
+        let before = cluster.status(follower).last;
+        cluster.rounds(30);
+        assert!(cluster.status(follower).last > before, "trimmed: {is_trimmed}");
+        cluster.converge();
+    }
 }
 
 /// Runs rounds in which heartbeats reach `follower`, but appends stay on the link. Returns those.
@@ -65,7 +74,7 @@ fn count_with_entries(appends: &[Envelope]) -> usize {
 /// another. The link then carried little but copies of the same probe.
 #[test]
 fn heartbeats_add_no_entries_to_a_slow_link() {
-    let (mut cluster, leader, follower) = cluster(4);
+    let (mut cluster, leader, follower) = cluster(4, ALL);
     cluster.crash(follower, false);
     cluster.write_rounds(leader, 100, &[&[7; 1000]]);
     cluster.open(follower).unwrap();
@@ -84,7 +93,7 @@ fn heartbeats_add_no_entries_to_a_slow_link() {
 
 #[test]
 fn a_lost_probe_is_sent_again() {
-    let (mut cluster, leader, follower) = cluster(4);
+    let (mut cluster, leader, follower) = cluster(4, ALL);
     cluster.crash(follower, false);
     cluster.write_rounds(leader, 20, &[]);
     cluster.open(follower).unwrap();
