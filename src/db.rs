@@ -569,10 +569,10 @@ impl Db {
     /// Removes from this node's files every value that was deleted, overwritten or expired before
     /// the call, in any keyspace. That includes range deletions and dropped keyspaces.
     ///
-    /// Once the call has returned `Ok`, no crash brings such a value back. After an error or a crash
-    /// during the call, the store is intact, and you call it again. Reads and writes continue
-    /// meanwhile. The call rewrites all tables, like `compact_range(..)` in every keyspace, so erase
-    /// many deletions at once.
+    /// Once the call has returned `Ok`, no crash brings such a value back. After an error or a
+    /// crash during the call, the store is intact, and you call it again. Reads and writes continue
+    /// meanwhile. The call rewrites all tables, like `compact_range(..)` in every keyspace, so
+    /// erase many deletions at once.
     ///
     /// ```
     /// # let db = strandline::Db::temporary()?;
@@ -582,15 +582,15 @@ impl Db {
     /// # Ok::<(), strandline::Error>(())
     /// ```
     ///
-    /// In a replicated store, call it on every node: on the leader first, and on witnesses last. On a
-    /// data node it covers the deletions that any node has acknowledged. It trims the Raft log, so a
-    /// node that is down catches up from a snapshot. It also deletes the stored replies of commands,
-    /// so a write whose reply is lost at that moment ends with [`Error::Unknown`].
+    /// In a replicated store, call it on every node: on the leader first, and on witnesses last. On
+    /// a data node it covers the deletions that any node has acknowledged. It trims the Raft log,
+    /// so a node that is down catches up from a snapshot. It also deletes the stored replies of
+    /// commands, so a write whose reply is lost at that moment ends with [`Error::Unknown`].
     ///
     /// # Errors
     ///
-    /// - [`Error::NotErased`] names the [`Holder`](crate::Holder) of a file that must stay, such as a
-    ///   snapshot or the change feed. The call first waits up to 5 seconds for each holder.
+    /// - [`Error::NotErased`] names the [`Holder`](crate::Holder) of a file that must stay, such as
+    ///   a snapshot or the change feed. The call first waits up to 5 seconds for each holder.
     /// - [`Error::DiskFull`] if there is no room for a few WAL segments and tables.
     /// - [`Error::Closed`] if the store is closed meanwhile.
     /// - [`Error::Cancelled`] if manual compactions are cancelled while it rewrites the tables.
@@ -601,9 +601,10 @@ impl Db {
     /// - The call trims the WAL as far as [`retain_commits`](Options::retain_commits) allows, so a
     ///   change feed that is further behind gets [`Error::ChangesTrimmed`].
     /// - Deleted *keys* and the names of keyspaces can remain, so keep secrets in values.
-    /// - Backups, checkpoints and other copies keep their values. So can the free blocks of the file
-    ///   system and of the device, because files are removed and not overwritten.
-    /// - A replica that has not been erased can pass the values on, if it leads and sends a snapshot.
+    /// - Backups, checkpoints and other copies keep their values. So can the free blocks of the
+    ///   file system and of the device, because files are removed and not overwritten.
+    /// - A replica that has not been erased can pass the values on, if it leads and sends a
+    ///   snapshot.
     pub fn erase_deleted(&self) -> Result<()> {
         erase::run(self.store())
     }

@@ -76,8 +76,8 @@ pub enum Error {
         /// The oldest position after which a feed can start.
         oldest: Position,
     },
-    /// [`erase_deleted`](crate::Db::erase_deleted) had to leave a file that may hold a deleted value.
-    /// Call it again once the holder has let go.
+    /// [`erase_deleted`](crate::Db::erase_deleted) had to leave a file that may hold a deleted
+    /// value. Call it again once the holder has let go.
     #[error("deleted values may still be on disk, because {0}")]
     NotErased(Holder),
 
@@ -209,8 +209,8 @@ pub enum Holder {
     Ingestion,
     /// The store does not use this file or directory, but cannot remove it.
     #[error(
-        "of {}; if a repair has set it aside, remove it yourself; otherwise wait for ingestions and \
-         snapshot transfers to end, or reopen the store",
+        "of {}; if a repair has set it aside, remove it yourself; otherwise wait for ingestions \
+         and snapshot transfers to end, or reopen the store",
         .0.display()
     )]
     File(PathBuf),

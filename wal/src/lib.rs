@@ -54,7 +54,6 @@ mod wal;
 mod write;
 
 pub use driver::DurableHook;
-pub use driver::erasure::Erasure;
 pub use driver::scrub_state::Corruption;
 pub use format::segment::{SegmentHeader, SegmentId};
 pub use format::watermark::WATERMARK_FILE;
@@ -74,6 +73,7 @@ pub use stats::histogram::Histogram;
 pub use stats::{Space, Stats};
 pub use strandline_disk::{Disk, Error, RealDisk, Result, SyncMethod};
 pub use wal::Wal;
+pub use wal::erasure::Erasure;
 
 /// A log sequence number: the position of a record in the local log. Records are numbered from 1
 /// without gaps, and 0 means "before the first record".

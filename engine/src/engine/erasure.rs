@@ -55,7 +55,8 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// If the state is corrupt, or as for [`Wal::begin_erasure`](strandline_wal::Wal::begin_erasure).
+    /// If the state is corrupt, or as for
+    /// [`Wal::begin_erasure`](strandline_wal::Wal::begin_erasure).
     ///
     /// # Panics
     ///
@@ -177,8 +178,8 @@ impl<'a> Erasure<'a> {
         Index(self.engine.applied().0.saturating_sub(retained))
     }
 
-    /// Trims the WAL through `index`, but not beyond a [hold](Engine::hold_log). A replica does that
-    /// a little later, on the thread that reads its log.
+    /// Trims the WAL through `index`, but not beyond a [hold](Engine::hold_log). A replica does
+    /// that a little later, on the thread that reads its log.
     pub fn trim_log(&self, index: Index) {
         let inner = &self.engine.inner;
         if inner.commit == Commit::WhenDurable {

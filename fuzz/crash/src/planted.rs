@@ -31,8 +31,8 @@ impl Marks {
         Marks(Rc::new(marks.collect())).except(state)
     }
 
-    /// Adds the marks of those of the first `count` planted values that a commit up to `position` has
-    /// deleted.
+    /// Adds the marks of those of the first `count` planted values that a commit up to `position`
+    /// has deleted.
     pub(crate) fn and_deleted_through(&self, count: u64, model: &Model, position: u64) -> Marks {
         // The history is newest first.
         let mut marks = Marks::deleted(count, model.state());

@@ -294,8 +294,8 @@ impl Journal {
             return Ok(());
         }
 
-        // A paused pair takes no records, so the sync covers all that the files hold. The sync waits
-        // for writers that may need a pair, so none is locked.
+        // A paused pair takes no records, so the sync covers all that the files hold. The sync
+        // waits for writers that may need a pair, so none is locked.
         for pair in &self.pairs {
             lock(pair).is_paused = true;
         }

@@ -9,7 +9,6 @@
 //! | `commit`, `waiters`, `watch` | group commit, and the threads and tasks that wait for it |
 //! | `preallocation`, `throttle` | creating segments before they are needed |
 //! | `truncation`, `closing` | dropping records, starting a segment on request, and closing |
-//! | `erasure` | removing the bytes of trimmed records from the disk |
 //! | `scrub_state` | the corruption that has been found in the open log |
 //!
 //! The main lock, `Shared::state`, is released before each write of a group and each call of the
@@ -17,7 +16,6 @@
 
 mod closing;
 mod commit;
-pub(crate) mod erasure;
 mod preallocation;
 pub(crate) mod scrub_state;
 mod throttle;

@@ -39,14 +39,14 @@ pub(super) struct Preallocator {
     waiting: AtomicU32,
 }
 
-pub(super) struct Files {
+pub(crate) struct Files {
     next_id: u64,
     /// Files to remove. Those that cannot be removed stay here and are tried again.
     removable: Vec<PathBuf>,
 }
 
 impl Files {
-    pub(super) fn remove_later(&mut self, segments: Vec<Segment>) {
+    pub(crate) fn remove_later(&mut self, segments: Vec<Segment>) {
         self.removable.extend(segments.into_iter().map(|segment| segment.path));
     }
 }
@@ -327,20 +327,20 @@ impl Shared {
     }
 
     /// Keeps other threads from creating and removing segment files.
-    pub(super) fn lock_files(&self) -> MutexGuard<'_, Files> {
+    pub(crate) fn lock_files(&self) -> MutexGuard<'_, Files> {
         lock(&self.preallocator.files)
     }
 
-    /// Declares all existing files old, for an [erasure](super::erasure).
-    pub(super) fn mark_files_old(&self) {
+    /// Declares all existing files old, for an [erasure](crate::Erasure).
+    pub(crate) fn mark_files_old(&self) {
         let files = self.lock_files();
         self.lock().core.pool_mut().begin_erasure(SegmentId(files.next_id));
     }
 
-    /// Retires the old free segments that the pool can spare. If one is left, this creates a segment
-    /// to replace it, and returns true. A failure does not count as one of the pool, which still has
-    /// the segments that appends need.
-    pub(super) fn replace_old_free_segment(&self) -> Result<bool> {
+    /// Retires the old free segments that the pool can spare. If one is left, this creates a
+    /// segment to replace it, and returns true. A failure does not count as one of the pool, which
+    /// still has the segments that appends need.
+    pub(crate) fn replace_old_free_segment(&self) -> Result<bool> {
         let mut files = self.lock_files();
         let mut state = self.lock();
         let core = &mut state.core;

@@ -66,7 +66,7 @@ pub(crate) struct SegmentPool {
     /// Whether the disk is full or nearly so, according to the disk reserve of `strandline_disk`.
     /// That is unrelated to the reserve segment.
     is_low_on_space: bool,
-    /// During an [erasure](crate::driver::erasure), the files with a lower id are *old*.
+    /// During an [erasure](crate::Erasure), the files with a lower id are *old*.
     first_new: Option<SegmentId>,
 }
 

@@ -4,6 +4,8 @@
 //! `append` copies the records into memory and assigns their LSNs, and `wait` makes them durable.
 //! Records that are appended while the disk is busy are written together (group commit).
 
+pub(crate) mod erasure;
+
 use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::Arc;

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use strandline_disk::canary;
 
-use super::Shared;
+use crate::driver::Shared;
 use crate::format::segment::{SegmentId, is_temporary};
 use crate::repair::online;
 use crate::segments::LiveSegment;
