@@ -3,8 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
+use std::io::{BufRead, BufReader};
 use std::marker::PhantomData;
 use std::panic::{RefUnwindSafe, catch_unwind};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -665,11 +667,39 @@ fn a_service_cannot_open_a_node_of_its_own() {
 
 #[test]
 #[ignore = "slow"]
-#[should_panic(expected = "a lock whose holder waits")]
-fn a_lock_that_is_held_during_a_write_fails_the_test() {
-    let write = async |client: &Client<Mutex<()>>| {
-        let _guard = client.service().lock();
-        client.db().put("key", "")
-    };
-    ClusterTest::service(async |_| Ok(Mutex::new(())), write).run(|_, ()| Ok(()));
+fn a_lock_that_is_held_during_a_write_is_reported() {
+    const IS_CHILD: &str = "STRANDLINE_TEST_IS_STUCK";
+    if std::env::var_os(IS_CHILD).is_some() {
+        let write = async |client: &Client<Mutex<()>>| {
+            let _guard = client.service().lock();
+            client.db().put("key", "")
+        };
+        ClusterTest::service(async |_| Ok(Mutex::new(())), write).run(|_, ()| Ok(()));
+        return;
+    }
+
+    // The child would fail only after a minute, so it is killed once it has warned.
+    let mut child = Command::new(std::env::current_exe().unwrap())
+        .args(["a_lock_that_is_held_during_a_write", "--include-ignored"])
+        .env(IS_CHILD, "1")
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
+    let has_warned = lines.any(|line| line.unwrap().contains("a lock whose holder waits"));
+    child.kill().unwrap();
+    child.wait().unwrap();
+    assert!(has_warned);
+}
+
+#[test]
+#[ignore = "slow"]
+#[should_panic(expected = "the thread has continued")]
+fn a_thread_that_blocks_for_some_seconds_is_not_stuck() {
+    test_blocking(|_| {
+        // On a busy machine, it may wait as long for a full pipe or for the lock of a backtrace.
+        std::thread::sleep(Duration::from_secs(6));
+        panic!("the thread has continued");
+    });
 }

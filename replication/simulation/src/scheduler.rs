@@ -14,12 +14,12 @@ use std::any::Any;
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::io::Write;
 use std::panic::resume_unwind;
-use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -29,13 +29,23 @@ use strandline_disk::sync::lock;
 
 use crate::world::time::Time;
 
-/// A thread that runs for this long in real time is assumed to wait for something outside the
-/// simulation.
-const STUCK_AFTER: Duration = Duration::from_secs(60);
+/// Real time is counted in waits of this length. If the process is suspended, stopped by a debugger
+/// or without a processor, that counts as only one of them, however long it lasts.
+pub const TICK: Duration = Duration::from_millis(100);
 
-/// The same is assumed of a thread that Linux shows as sleeping in this many samples in a row, one
-/// a second. A thread that only lacks processor time is not shown as sleeping.
-const ASLEEP_SAMPLES_MAX: u32 = 5;
+/// A thread that runs for this many ticks is assumed to wait for something outside the simulation.
+pub const STUCK_TICKS: u32 = 600;
+
+/// After this many ticks, the user is told that a thread may be stuck. That is no failure yet,
+/// because on a busy machine it may only wait for its output, or for a lock of another test.
+const WARNING_TICKS: u32 = 50;
+
+const STUCK_CAUSES: &str = "it loops without waiting, or it blocks on something that is not \
+    simulated, such as another thread, a socket, the `block_on` of an async runtime, or a lock \
+    whose holder waits for the store or sleeps";
+
+/// A killed thread whose destructors wait more often than this is abandoned.
+const KILLED_WAITS_MAX: u32 = 1_000_000;
 
 thread_local! {
     static CURRENT: RefCell<Option<Scheduler>> = const { RefCell::new(None) };
@@ -196,12 +206,7 @@ impl Scheduler {
         let (resume, resumed) = sync_channel(1);
         let (block, blocked) = sync_channel(1);
         let scheduler = self.clone();
-        let proc_dir = Arc::new(OnceLock::new());
-        let own_dir = Arc::clone(&proc_dir);
         let handle = std::thread::spawn(move || {
-            if let Ok(dir) = std::fs::read_link("/proc/thread-self") {
-                own_dir.get_or_init(|| Path::new("/proc").join(dir));
-            }
             let _entered = scheduler.enter();
             let wait = |link: &OnceCell<Link>| {
                 link.get_or_init(|| Link { resume: resumed, blocked: block }).resume.recv()
@@ -212,7 +217,7 @@ impl Scheduler {
         });
 
         let woken = Arc::new(Woken(AtomicBool::new(true)));
-        Thread { running: Some((resume, handle)), blocked, woken, proc_dir }
+        Thread { running: Some((resume, handle)), blocked, woken }
     }
 }
 
@@ -235,8 +240,6 @@ pub struct Thread {
     running: Option<(SyncSender<()>, JoinHandle<()>)>,
     blocked: Receiver<Arc<Woken>>,
     woken: Arc<Woken>,
-    /// The thread's directory in `/proc`, if the system has one.
-    proc_dir: Arc<OnceLock<PathBuf>>,
 }
 
 impl Thread {
@@ -271,35 +274,30 @@ impl Thread {
                 Ok(())
             }
             Err(RecvTimeoutError::Disconnected) => handle.join(),
-            Err(RecvTimeoutError::Timeout) => Err(Box::new(
-                "a thread is stuck: it loops without waiting, or it blocks on something that is \
-                 not simulated, such as another thread, a socket, the `block_on` of an async \
-                 runtime, or a lock whose holder waits for the store or sleeps",
-            )),
+            Err(RecvTimeoutError::Timeout) => {
+                Err(Box::new(format!("a thread is stuck: {STUCK_CAUSES}")))
+            }
         }
     }
 
-    /// Waits for the thread to block, a second at a time. If the whole process is suspended or gets
-    /// no processor time, that counts as only one of those seconds.
+    /// Waits for the thread to block or to end, for up to [`STUCK_TICKS`].
     fn await_blocked(&self) -> Result<Arc<Woken>, RecvTimeoutError> {
-        let mut asleep_samples = 0;
-        for _ in 0..STUCK_AFTER.as_secs() {
-            let result = self.blocked.recv_timeout(Duration::from_secs(1));
+        for tick in 1..=STUCK_TICKS {
+            let result = self.blocked.recv_timeout(TICK);
             if !matches!(result, Err(RecvTimeoutError::Timeout)) {
                 return result;
             }
 
-            asleep_samples = if self.is_asleep() { asleep_samples + 1 } else { 0 };
-            if asleep_samples == ASLEEP_SAMPLES_MAX {
-                break;
+            // A test would capture the text of `eprintln!` until it has ended.
+            if tick == WARNING_TICKS {
+                let _ = writeln!(
+                    std::io::stderr(),
+                    "warning: a simulated thread may be stuck, and fails its test if that lasts \
+                     for a minute; perhaps {STUCK_CAUSES}"
+                );
             }
         }
         Err(RecvTimeoutError::Timeout)
-    }
-
-    fn is_asleep(&self) -> bool {
-        let read = |dir: &PathBuf| std::fs::read_to_string(dir.join("status")).ok();
-        self.proc_dir.get().and_then(read).is_some_and(|status| status.contains("State:\tS"))
     }
 }
 
@@ -308,8 +306,11 @@ impl Drop for Thread {
         // The thread unwinds once its channel closes. Its destructors must not overlap the next
         // event.
         if self.running.take().is_some() {
-            let began = Instant::now();
-            while began.elapsed() < STUCK_AFTER && self.blocked.recv_timeout(STUCK_AFTER).is_ok() {}
+            for _ in 0..KILLED_WAITS_MAX {
+                if self.await_blocked().is_err() {
+                    break;
+                }
+            }
         }
     }
 }

@@ -35,9 +35,9 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
-use std::time::Duration;
 
 use strandline_engine::Read;
+use strandline_simulation::scheduler::{STUCK_TICKS, TICK};
 use strandline_simulation::world::RunResult;
 use strandline_simulation::world::profile::{Bias, Profile, short_run};
 use strandline_simulation::world::swarm::{FaultClass, Swarm};
@@ -62,9 +62,9 @@ const SEEDS_DEFAULT: u64 = 20;
 /// The longest time for which the faults of a seed last. It determines how long a test takes.
 const FAULT_PHASE_MAX: u64 = 2600 * MILLISECOND;
 
-/// A seed that handles no event for this many seconds is stuck. This is longer than the limit for
-/// one of the program's threads, whose failure says more.
-const IDLE_SECONDS_MAX: u32 = 90;
+/// A seed that handles no event for this many ticks of real time is stuck. This is longer than the
+/// limit for one of the program's threads, whose failure says more.
+const IDLE_TICKS_MAX: u32 = STUCK_TICKS * 3 / 2;
 
 /// The faults of a cluster of three. A seed has those that are `On`, and chooses among the `Free`
 /// ones.
@@ -151,8 +151,8 @@ const OUTAGES: [FaultClass; 5] = {
 ///
 /// Wait only for the store, for the [`Process`], and for async channels and locks between its
 /// tasks. Hold no blocking lock meanwhile. Other threads and async runtimes are not simulated. A
-/// call of the store from such a thread fails the test. So does a call that blocks on one, after
-/// five seconds on Linux and after a minute elsewhere.
+/// call of the store from such a thread fails the test. So does a call that blocks on one, after a
+/// minute. The test prints a warning after five seconds.
 ///
 /// # Panics
 ///
@@ -429,17 +429,18 @@ fn run_seeds(program: &Arc<Program>) -> Report {
             swarm = swarm.without(&OUTAGES.into());
         }
 
+        let replay = replay_line(&format!("{CLUSTER_CASE}{seed}"));
         let Some(Simulated { result, report, history }) = supervise(program, swarm, is_replayed)
         else {
             panic!(
                 "the cluster test is stuck in seed {seed}: `apply` or a destructor loops, or waits \
-                 for something, such as a lock that a client or a task holds in a call of the store"
+                 for something, such as a lock that a client or a task holds in a call of the \
+                 store\n{replay}"
             );
         };
         total.add(&report);
         if let Some(violation) = result.violation {
             let reason = violation.reason;
-            let replay = replay_line(&format!("{CLUSTER_CASE}{seed}"));
             println!("{total}");
             history.print();
             panic!(
@@ -465,11 +466,11 @@ fn supervise(program: &Arc<Program>, swarm: Swarm, is_printed: bool) -> Option<S
     });
 
     let mut events = 0;
-    let mut idle_seconds = 0;
-    while ended.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
+    let mut idle_ticks = 0;
+    while ended.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
         let earlier = std::mem::replace(&mut events, program.events.load(Ordering::Relaxed));
-        idle_seconds = if events == earlier { idle_seconds + 1 } else { 0 };
-        if idle_seconds == IDLE_SECONDS_MAX {
+        idle_ticks = if events == earlier { idle_ticks + 1 } else { 0 };
+        if idle_ticks == IDLE_TICKS_MAX {
             return None;
         }
     }
