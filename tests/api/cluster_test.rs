@@ -703,3 +703,39 @@ fn a_thread_that_blocks_for_some_seconds_is_not_stuck() {
         panic!("the thread has continued");
     });
 }
+
+/// Takes the lock of its process when it is dropped, like a guard that counts requests.
+struct Visit<'a>(&'a Mutex<()>, &'a AtomicU64);
+
+impl Drop for Visit<'_> {
+    fn drop(&mut self) {
+        self.1.fetch_add(u64::from(self.0.try_lock().is_err()), Ordering::Relaxed);
+    }
+}
+
+#[test]
+#[should_panic(expected = "enough processes have crashed")]
+fn a_crash_in_a_holdup_leaves_no_lock_held_or_poisoned() {
+    static STARTS: AtomicU64 = AtomicU64::new(0);
+    static UNUSABLE_LOCKS: AtomicU64 = AtomicU64::new(0);
+
+    let start = async |_| {
+        assert_eq!(UNUSABLE_LOCKS.load(Ordering::Relaxed), 0, "a destructor cannot take its lock");
+        assert!(STARTS.fetch_add(1, Ordering::Relaxed) < 60, "enough processes have crashed");
+        Ok(Mutex::new(()))
+    };
+    let visit = async |client: &Client<Mutex<()>>| {
+        let _visit = Visit(client.service(), &UNUSABLE_LOCKS);
+        let snapshot = client.db().snapshot();
+        {
+            let _guard = client.service().lock().unwrap();
+            for _ in 0..10 {
+                client.db().position();
+                client.db().current_name();
+                snapshot.iter(client.db()).next().transpose()?;
+            }
+        }
+        client.db().put("key", "")
+    };
+    ClusterTest::service(start, visit).run(|_, ()| Ok(()));
+}

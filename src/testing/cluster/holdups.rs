@@ -12,6 +12,9 @@
 //! cache from a snapshot. Another thread that blocked on that lock would stop the simulation, so
 //! the event loop runs none of that process. Its replica and the other nodes go on.
 //!
+//! A crash ends such a holdup, and the thread dies at its next real wait. If it unwound inside the
+//! call, it would poison its lock, which the destructors of the other threads may need.
+//!
 //! Races hide in code that runs seldom, such as the start of a process, whereas a long scan passes
 //! one place thousands of times. A place therefore holds its `n`th call in a process up with a
 //! chance of `1 / (FIRST_CALL_ONE_IN * n)`.
@@ -22,6 +25,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use event_listener::Event;
 use strandline_disk::simulated::Random;
 use strandline_simulation::scheduler::Scheduler;
 use strandline_simulation::world::swarm::{FaultClass, Swarm};
@@ -30,7 +34,7 @@ use strandline_simulation::world::violation::{Checker, Violation};
 use super::audit::ProcessId;
 use super::program::Run;
 use crate::store::write::lock;
-use crate::store::write::waiting::sleep;
+use crate::store::write::waiting::{block_on, sleep};
 use crate::{Error, Result};
 
 /// One first call in this many is held up at each place.
@@ -47,7 +51,8 @@ const HOLDUP_MAX_MS: u64 = 80;
 pub(super) struct Holdups {
     node: u64,
     run: Arc<Run>,
-    is_enabled: bool,
+    is_enabled: AtomicBool,
+    ended: Event,
     random: Mutex<Random>,
     /// The number of calls that have passed each place.
     calls: Mutex<BTreeMap<&'static Location<'static>, u64>>,
@@ -60,7 +65,8 @@ impl Holdups {
         let ProcessId { node, lifetime } = process;
         Self {
             node,
-            is_enabled: run.program.has_holdups && swarm.has(FaultClass::Pauses),
+            is_enabled: (run.program.has_holdups && swarm.has(FaultClass::Pauses)).into(),
+            ended: Event::new(),
             run,
             random: swarm.stream(&format!("holdups {node} {lifetime}")).into(),
             calls: Mutex::default(),
@@ -75,6 +81,12 @@ impl Holdups {
         self.is_at_call.swap(false, Ordering::Relaxed)
     }
 
+    /// Wakes the thread that is held up in [`at_call`](Self::at_call), and holds up no other.
+    pub(super) fn end(&self) {
+        self.is_enabled.store(false, Ordering::Relaxed);
+        self.ended.notify(usize::MAX);
+    }
+
     pub(super) fn at_call(&self, place: &'static Location<'static>) -> Result<()> {
         if Scheduler::is_outside() {
             return Err(self.refuse_thread());
@@ -86,7 +98,7 @@ impl Holdups {
         let count = *lock(&self.calls).entry(place).and_modify(|count| *count += 1).or_insert(1);
         if let Some(duration) = self.choose(FIRST_CALL_ONE_IN * count, "in a call of the store") {
             self.is_at_call.store(true, Ordering::Relaxed);
-            sleep(duration);
+            block_on(duration, self.ended.listen());
         }
         Ok(())
     }
@@ -104,7 +116,7 @@ impl Holdups {
 
     fn may_hold_up(&self) -> bool {
         // Commands run on the event loop, which cannot wait. All nodes share the lock of the notes.
-        self.is_enabled
+        self.is_enabled.load(Ordering::Relaxed)
             && self.run.has_faults()
             && Scheduler::can_block()
             && !std::thread::panicking()

@@ -192,6 +192,8 @@ pub(super) struct Progress {
     pub has_failed_start: bool,
     /// Whether the tasks have been killed for good, so that no new one may start.
     pub refuses_tasks: bool,
+    /// Whether the process has crashed. A thread that was held up then sees its disk fail.
+    pub has_crashed: bool,
     /// `None` until the program has started.
     pub memory: Option<Memory>,
 }
@@ -302,6 +304,10 @@ impl Instance {
     }
 
     fn fail(&self, reason: String) {
+        if lock(&self.progress).has_crashed {
+            return;
+        }
+
         let reason = format!("on node {}, {reason}", self.host.id());
         lock(&self.run.audit).keep(Err(Violation::new(Checker::Invariant, reason)));
     }

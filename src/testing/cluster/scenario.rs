@@ -198,6 +198,9 @@ impl Process {
         self.workers.retain(|worker| !worker.thread.has_ended());
         if has_failed_start {
             self.kill_tasks();
+
+            // A destructor of a task that never ran may have been held up, and has died there.
+            self.host().holdups().take_at_call();
         }
     }
 
@@ -221,6 +224,24 @@ impl Process {
         requests.into_iter().map(with_caller).collect()
     }
 
+    /// Lets the thread that may hold a lock of the program run up to its next wait, so that the
+    /// crash does not poison that lock. Its requests are never sent.
+    fn end_holdup(&mut self) {
+        let Some(instance) = &self.instance else { return };
+        lock(&instance.progress).has_crashed = true;
+        instance.host.holdups().end();
+
+        // The disk has gone, so a panic may be due to a failed read. One that has left the notes
+        // half changed must end the test, because nothing can rely on them.
+        if let Some(worker) = self.workers.iter_mut().find(|worker| worker.may_hold_lock)
+            && let Err(panic) = worker.thread.run()
+            && instance.run.notes.is_poisoned()
+        {
+            let failure = failure_of_thread(ReplicaId(self.id.node), panic_message(&*panic));
+            lock(&instance.run.audit).keep(Err(failure));
+        }
+    }
+
     /// Keeps all threads from running before `end`.
     pub(super) fn hold_until(&mut self, end: Time) {
         for worker in &mut self.workers {
@@ -231,10 +252,13 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
+        self.end_holdup();
+
         // The program's destructors still run, and must not reach the store of a dead process.
         if let Some(instance) = &self.instance {
             let _ = instance.db.store().lifecycle().close();
             lock(&instance.run.audit).record_end(self.id);
+            drop(instance.host.take_requests());
 
             // The service and the new threads refer to the progress, so they would never be freed.
             let mut progress = lock(&instance.progress);
@@ -552,6 +576,11 @@ fn run_threads(world: &mut World, id: ReplicaId) -> CheckResult {
         }
         own.workers[position].may_hold_lock = own.host().holdups().take_at_call();
         requests.append(&mut own.take_requests(position));
+
+        // The tasks are about to be killed, which must not happen in a holdup.
+        if lock(&own.instance().progress).has_failed_start {
+            break;
+        }
     }
 
     let own = process(world, id);
