@@ -153,6 +153,21 @@ fn has_room_for(db: &Engine, disk: &dyn Disk, dir: &Path, files: &[FileOffer]) -
     Ok(missing.map(|file| file.len).sum::<u64>() <= reserve.spare())
 }
 
+/// Whether the disk could hold the rest of the snapshot and, on a file system without hard links,
+/// the copy that installs it. [`has_room_for`] must have measured the disk.
+fn has_room_for_copies(db: &Engine, staging: &Staging) -> Result<bool> {
+    let Some(reserve) = db.reserve() else { return Ok(true) };
+    let Transfer { bytes, bytes_total, .. } = staging.transfer();
+    let needed = (bytes_total - bytes).saturating_add(bytes_total);
+    if needed <= reserve.spare() || staging.has_hard_links()? {
+        return Ok(true);
+    }
+
+    // The files of an earlier snapshot may have been removed since the last measurement.
+    reserve.measure();
+    Ok(needed <= reserve.spare())
+}
+
 /// Whether a peer may create a file of this name, at this position in its offer.
 fn is_valid_name(position: usize, name: &str) -> bool {
     let is_name_byte = |byte: u8| byte.is_ascii_hexdigit() || byte == b'-';
@@ -209,7 +224,7 @@ impl Incoming {
                 Verified::Discarded
             }
             Ok(InstallProgress::Corrupt { error, .. }) => Verified::Unusable(error),
-            // Without hard links, the tables are copied. The staged files stay until that fits.
+            // Without hard links, the tables are copied. The next offer checks that they fit.
             Err(error) if error.is_full() => return Err(error.into()),
             // This need not stop the replica. A failing disk will also fail another operation.
             Err(error) => Verified::Unusable(error),
@@ -412,7 +427,8 @@ impl Receiver {
                 return Ok(None);
             }
             let staging = Staging::begin(disk, &dir, files, &db.files())?;
-            Ok(Some(Incoming::new(from, id, index, staging)))
+            let has_room = has_room_for_copies(&db, &staging)?;
+            Ok(has_room.then(|| Incoming::new(from, id, index, staging)))
         };
         self.task = Some(core.tasks.run_exclusive(move || Done::Started((from, id), start())));
     }

@@ -29,6 +29,8 @@ use crate::raft::message::FileOffer;
 /// The suffix of an incomplete file.
 const PART_SUFFIX: &str = ".part";
 const PROGRESS_FILE: &str = "PROGRESS";
+/// A hard link that exists for a moment. After a crash, it is removed like any file not offered.
+const TRIAL_LINK: &str = "PROGRESS.link";
 /// Progress is made durable after this many bytes of a file, at the cost of two syncs. A crash
 /// loses at most this much, and a commit on the same device queues behind no more.
 const NOTE_EVERY: u64 = Pacer::SLICE_LEN as u64;
@@ -170,6 +172,16 @@ impl Staging {
             }
         }
         Ok(())
+    }
+
+    /// Finds out whether the file system has hard links, by creating one.
+    pub(crate) fn has_hard_links(&self) -> Result<bool> {
+        let link = self.dir.join(TRIAL_LINK);
+        match self.disk.link(&self.dir.join(PROGRESS_FILE), &link) {
+            Ok(()) => self.disk.remove(&link).map(|()| true),
+            Err(error) if error.is_full() => Err(error),
+            Err(_) => Ok(false),
+        }
     }
 
     /// Whether every file has been received and verified.

@@ -90,6 +90,32 @@ fn a_replica_without_hard_links_installs_a_snapshot_once_the_copies_fit() {
     assert!(cluster.replica(away).engine().verify().unwrap().is_clean());
 }
 
+/// Regression: a snapshot whose copy did not fit was fetched, and then kept the disk full.
+#[test]
+fn a_snapshot_is_fetched_only_if_there_is_room_to_install_it() {
+    let mut cluster = common::transfers::cluster_with(1, |_| {});
+    let (_, away) = common::transfers::left_behind(&mut cluster);
+    cluster.until("a snapshot is offered", |cluster| cluster.status(away).receiving.is_some());
+    let size = cluster.status(away).receiving.unwrap().bytes_total;
+
+    let disk = cluster.disk(away).clone();
+    disk.set_hard_links(false);
+    cluster.node(away).has_reserve = true;
+    cluster.reopen(away, false);
+    disk.set_capacity(Some(disk.used() + size * 3 / 2));
+    for _ in 0..300 {
+        cluster.round();
+        assert!(cluster.status(away).receiving.is_none());
+    }
+    assert!(cluster.status(away).lacks_room);
+
+    // With hard links, the same space is enough.
+    disk.set_hard_links(true);
+    cluster.until("the transfer begins", |cluster| cluster.status(away).receiving.is_some());
+    disk.set_capacity(None);
+    cluster.converge();
+}
+
 /// Like [`left_behind`], for a former leader of whose last log writes only `ended` have completed.
 fn left_behind_with_hanging_writes(ended: u32) -> (Cluster, u64, u64) {
     let mut cluster = cluster(4);
