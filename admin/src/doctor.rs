@@ -92,7 +92,7 @@ impl Report {
                  directory on another disk"
             ));
         }
-        if disk.file_system.free_bytes < FREE_BYTES_MIN {
+        if disk.file_system.free_bytes.is_some_and(|free| free < FREE_BYTES_MIN) {
             advice.push(
                 "less than 2 GiB is free: writes are refused when the disk is full; free \
                 some space"
@@ -256,7 +256,7 @@ mod tests {
         report.descriptors = Some(64);
         report.memory_max = Some(1 << 20);
         report.disk.durability_warning = Some("a power cut can lose them".into());
-        report.disk.file_system.free_bytes = 0;
+        report.disk.file_system.free_bytes = Some(0);
         let advice = report.advice().join("\n");
         for word in ["ulimit -n", "power cut", "2 GiB", "512 MiB"] {
             assert!(advice.contains(word), "{word}: {advice}");

@@ -49,8 +49,8 @@ impl fmt::Display for Device {
 pub struct FileSystem {
     /// The type, such as `ext4`, or `unknown` with the magic number.
     pub name: String,
-    /// The free space available to an unprivileged process, in bytes.
-    pub free_bytes: u64,
+    /// The free space available to an unprivileged process, in bytes, if it is known.
+    pub free_bytes: Option<u64>,
     /// Whether the file system is in memory, where direct I/O gains nothing.
     pub in_memory: bool,
     /// Whether `RWF_DSYNC` is known to make a direct write durable. Some file systems drop the
@@ -102,13 +102,20 @@ fn describe(node: &Path) -> Device {
 
 /// Describes the file system that holds `dir`.
 pub(crate) fn file_system_of(dir: &Path) -> Result<FileSystem> {
-    let facts =
-        rustix::fs::statvfs(dir).map_err(|error| io_error("statfs", dir, 0, error.into()))?;
+    let free = rustix::fs::statvfs(dir).map(|facts| facts.f_bavail.saturating_mul(facts.f_frsize));
     let magic = platform::file_system_magic(dir).unwrap_or(0);
-    Ok(describe_file_system(magic, facts.f_bavail.saturating_mul(facts.f_frsize)))
+    Ok(describe_file_system(magic, free_bytes_if_known(dir, free)?))
 }
 
-fn describe_file_system(magic: u64, free_bytes: u64) -> FileSystem {
+/// Some file systems cannot report their free space, and a store works without it.
+fn free_bytes_if_known(dir: &Path, free: rustix::io::Result<u64>) -> Result<Option<u64>> {
+    match free {
+        Err(error @ rustix::io::Errno::NOENT) => Err(io_error("statfs", dir, 0, error.into())),
+        free => Ok(free.ok()),
+    }
+}
+
+fn describe_file_system(magic: u64, free_bytes: Option<u64>) -> FileSystem {
     let is_known = FILE_SYSTEMS.iter().any(|(number, _)| *number == magic);
     FileSystem {
         name: file_system_name(magic),
@@ -189,7 +196,7 @@ mod tests {
     #[test]
     fn unsafe_sync_methods_are_rejected_by_file_system_type() {
         let refused = |magic| {
-            let file_system = describe_file_system(magic, 0);
+            let file_system = describe_file_system(magic, None);
             PREFERENCE_ORDER.map(|sync_method| file_system.objection(sync_method).is_some())
         };
 
@@ -208,5 +215,11 @@ mod tests {
         let found = file_system_of(Path::new("/")).unwrap();
         assert!(!found.name.is_empty());
         assert!(file_system_of(Path::new("/no/such/directory")).unwrap_err().is_not_found());
+    }
+
+    #[test]
+    fn a_file_system_need_not_report_its_free_space() {
+        let free = free_bytes_if_known(Path::new("/"), Err(rustix::io::Errno::NOSYS));
+        assert_eq!(free.unwrap(), None);
     }
 }

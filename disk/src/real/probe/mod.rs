@@ -279,7 +279,10 @@ impl fmt::Display for ProbeReport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(out, "directory          {}", self.dir.display())?;
         let FileSystem { name, free_bytes, .. } = &self.file_system;
-        writeln!(out, "file system        {name}, {free_bytes} bytes free")?;
+        match free_bytes {
+            Some(free) => writeln!(out, "file system        {name}, {free} bytes free")?,
+            None => writeln!(out, "file system        {name}, free space unknown")?,
+        }
         match &self.device {
             Some(device) => writeln!(out, "device             {device}")?,
             None => writeln!(out, "device             unknown")?,
@@ -333,7 +336,7 @@ mod tests {
     fn file_system() -> FileSystem {
         FileSystem {
             name: "f".into(),
-            free_bytes: 0,
+            free_bytes: None,
             in_memory: false,
             honors_dsync: true,
             has_orphaned_writes: false,
