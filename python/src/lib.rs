@@ -261,14 +261,16 @@ impl Store {
         py: Python<'_>,
         path: PathBuf,
         flags: (bool, bool, bool, bool),
-        memory_budget: Option<usize>,
+        limits: (Option<usize>, u64),
         retained_commits: u64,
         node: Option<Py<Node>>,
         keyspaces: Vec<Tuning>,
     ) -> Result<Self> {
         let (syncs, is_read_only, creates, is_stale) = flags;
+        let (memory_budget, compaction_rate) = limits;
         let durability = if syncs { Durability::Disk } else { Durability::Memory };
         let options = Db::options().durability(durability).retain_commits(retained_commits);
+        let options = options.compaction_rate(compaction_rate);
         let mut options = options.read_only(is_read_only).create(creates);
         if let Some(limit) = memory_budget {
             options = options.memory_budget(MemoryBudget::new(limit));

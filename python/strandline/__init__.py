@@ -582,6 +582,7 @@ def open(
     create: bool = True,
     stale: bool = False,
     memory_budget: int | None = None,
+    compaction_rate: int | None = None,
     retain_commits: int = 0,
     replicated: Node | None = None,
     keyspaces: Mapping[str, KeyspaceOptions] | None = None,
@@ -591,6 +592,8 @@ def open(
     With `sync=False`, writes return at once, and survive the death of the process. A power cut
     may lose those of the last second.
     `memory_budget` limits caches and buffers to about that many bytes.
+    `compaction_rate` limits compaction to that many bytes per second, at least 1,024. The limit gives
+    way before writes would stall or the disk would fill up.
     `read_only=True` also works while another process writes. `stale=True` reads a node's directory in
     the same way, without its cluster. A feed can fall `retain_commits` commits behind.
     `keyspaces` has options by name. A name that ends in `*` stands for all that start like it.
@@ -599,8 +602,9 @@ def open(
         raise TypeError(f"expected a Node, not {type(replicated).__name__}")
 
     flags = (sync, read_only, create, stale)
+    limits = (memory_budget, compaction_rate or 0)
     tunings = [(name, *options) for name, options in (keyspaces or {}).items()]
-    store = _Store(path, flags, memory_budget, retain_commits, replicated._node if replicated else None, tunings)
+    store = _Store(path, flags, limits, retain_commits, replicated._node if replicated else None, tunings)
     store.path = os.path.realpath(path)
     store.is_replica = replicated is not None
     store.is_stale = stale

@@ -71,7 +71,7 @@ class Store(_Reads, _Writes):
         self,
         path: _Path,
         flags: tuple[bool, ...],
-        memory_budget: int | None,
+        limits: tuple[int | None, int],
         retained_commits: int,
         node: Node | None,
         keyspaces: list[tuple[str, str | None, str | None, int | None]],

@@ -165,6 +165,12 @@ class Store(Case):
         self.assertLess(db.statistics()["syncs"], 2000)
         self.assertIn("durability_warning", db.statistics())
 
+    def test_the_rate_of_compaction_can_be_limited(self):
+        db = self.open(compaction_rate=1 << 20)
+        db[b"key"] = b"value"
+        self.assertEqual(db[b"key"], b"value")
+        self.assertRaisesRegex(Exception, "at least 1024", self.open, compaction_rate=20)
+
     def test_bad_input_raises(self):
         path = self.directory()
         db = self.open(path)
