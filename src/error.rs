@@ -87,8 +87,8 @@ pub enum Error {
         /// The directory.
         path: PathBuf,
     },
-    /// A manual compaction was [cancelled](crate::Db::cancel_manual_compactions). No data has
-    /// changed.
+    /// A manual compaction was [cancelled](crate::Db::cancel_manual_compactions). Reads return the
+    /// same as before, although it may have deleted keys that had expired.
     #[error("the compaction was cancelled; call it again to finish its work")]
     Cancelled,
     /// The store was closed through another handle.

@@ -115,9 +115,11 @@ impl Options {
     /// of its own. It includes [`compact_range`](crate::Keyspace::compact_range), but not flushes.
     ///
     /// **The limit gives way** while so much compaction is pending that the store
-    /// [slows writers down](crate::ThrottleCause), and while the disk is nearly full. A limit that
-    /// is too low for your writes therefore never stops them, and does not raise the most space
-    /// that the store can take. It only keeps the store close to that space, and slows reads.
+    /// [slows writers down](crate::ThrottleCause), or would do so if no table were corrupt. It also
+    /// gives way while more than 40% of the bytes of large values are overwritten or deleted, while
+    /// a slow merge keeps many replaced files on disk, and while the disk is nearly full. A limit
+    /// that is too low for your writes therefore never stops them. It keeps the store at about the
+    /// space that it takes under the heaviest load, and slows reads.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;

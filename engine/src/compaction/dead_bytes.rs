@@ -3,8 +3,9 @@
 //!
 //! Tombstone counts miss the case in which a few deletions or overwrites free most of the space,
 //! because the values that they replace are large. The manifest cannot know what a cell replaces,
-//! so this module samples a table's cells and looks up their older versions. That happens only when
-//! no other compaction of tables is due, and once for each table and level.
+//! so this module samples a table's cells and looks up their older versions. That happens once for
+//! each table and level, when no other compaction of tables is due. A store with a limit on the rate
+//! of compaction does not wait for that, because the sum decides whether the limit gives way.
 //!
 //! The scheduler passes the estimates to `picker::pick_dead_bytes`, which compacts a table if that
 //! frees enough.
@@ -63,6 +64,18 @@ impl DeadBytes {
             }
         }
         has_estimated
+    }
+
+    /// Returns the sum of the estimates for the tables of `version`, without their trimmed parts.
+    pub(crate) fn total(&self, version: &Version) -> u64 {
+        let mut total = 0;
+        for (level, tables) in version.levels.iter().enumerate() {
+            for meta in tables.iter().map(|table| table.meta()) {
+                let dead = u128::from(self.get(level, meta.id)) * u128::from(meta.live_size());
+                total += dead / u128::from(meta.size.max(1));
+            }
+        }
+        u64::try_from(total).unwrap_or(u64::MAX)
     }
 
     /// Returns the estimate for a table, or 0 if there is none.

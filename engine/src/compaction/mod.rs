@@ -99,6 +99,8 @@ pub(crate) struct Compaction {
     level_0_runs: u64,
     /// The number of cells that the parts have read.
     read_cells: AtomicU64,
+    /// The bytes of replaced files that were still in use when the latest part began.
+    pub held_before: AtomicU64,
     queue: Mutex<Queue>,
 }
 
@@ -153,6 +155,7 @@ impl Compaction {
             input_cells: tables().map(|table| table.cells).sum(),
             level_0_runs: runs.iter().filter(|run| run.level == 0 && inputs.to > 0).count() as u64,
             read_cells: AtomicU64::new(0),
+            held_before: AtomicU64::new(u64::MAX),
             queue: Mutex::new(Queue {
                 parts: Parts::default(),
                 plan: Plan::new(runs, inputs.to, sizes),

@@ -136,7 +136,7 @@ pub(crate) struct Load {
     pub is_short_of_space: bool,
     /// Whether readers would gain more from a single run than the merge costs.
     pub is_mostly_read: bool,
-    /// Whether the store has had almost no writes for some seconds.
+    /// Whether the store has had almost no writes for 30 seconds, and no reader holds replaced files.
     pub is_idle: bool,
 }
 

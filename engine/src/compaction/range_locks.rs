@@ -22,6 +22,7 @@ use super::picker::Task;
 use crate::manifest::VALUES;
 use crate::manifest::version::Shape;
 use crate::table::TableId;
+use crate::types::key::FullRange;
 
 /// The part of the tree that one task changes.
 #[derive(Clone, Debug)]
@@ -58,6 +59,11 @@ impl RangeLock {
     /// Whether the task changes only value files.
     pub(crate) fn is_of_values(&self) -> bool {
         *self.levels.start() == VALUES
+    }
+
+    /// Whether the task changes tables that may have keys in `range`. Value files do not count.
+    pub(crate) fn has_keys_in(&self, range: &FullRange) -> bool {
+        !self.is_of_values() && range.overlaps(&self.keys.0, &self.keys.1)
     }
 
     /// Returns the tables that the task reads, moves or removes.

@@ -23,7 +23,7 @@ const SCARCE_GARBAGE_PERCENT: u32 = 5;
 /// An idle store rewrites value files until they have at most this percentage of garbage. They then
 /// take `1 / (1 - 0.2) = 1.25` times their live bytes. A lower value would rewrite more than four
 /// bytes for each byte that it frees.
-const IDLE_GARBAGE_PERCENT: u32 = 20;
+pub(crate) const IDLE_GARBAGE_PERCENT: u32 = 20;
 
 /// A rewrite of several value files keeps at most this many bytes. Its inputs take space until it
 /// ends, so short rewrites keep the store smaller.
@@ -121,8 +121,8 @@ fn tolerated_garbage_percent(load: Load, options: &Options) -> u32 {
         percent.min(IDLE_GARBAGE_PERCENT)
     } else if options.compaction_rate.is_some() {
         // The limit on the rate gives way at `percent`. A rewrite that started only there would
-        // never be paced.
-        percent - percent / 8
+        // never be paced. The margin also covers the values whose pointers wait for a merge.
+        percent - percent / 4
     } else {
         percent
     }

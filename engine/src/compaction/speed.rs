@@ -27,9 +27,13 @@ const CAPACITY_DIVISOR: u64 = 10;
 /// The write rate is measured over at least this time.
 pub(crate) const WINDOW: Duration = Duration::from_secs(1);
 
-/// A store is idle while it takes at most this many bytes per second. The limit is above 0 because
+/// An idle store takes at most this many bytes per second. The limit is above 0 because
 /// few stores are never written: replicas log entries of their own, and keys expire.
 const IDLE_WRITE_RATE_MAX: u64 = 16 << 10;
+
+/// A store counts as idle only after this time at that rate. A pause between two batches must not
+/// start the work of an idle store, which would raise the write amplification.
+const IDLE_AFTER: Duration = Duration::from_secs(30);
 
 /// The capacity is a moving average, `bytes / time` over past slices. Both sums are halved whenever
 /// the time reaches this value, so that recent slices count most.
@@ -48,6 +52,8 @@ pub(crate) struct Speed {
     window: (Duration, u64),
     /// The bytes that are written per second, or `None` during the first window.
     write_rate: Option<u64>,
+    /// The end of the last window with more writes than an idle store has, or the time of opening.
+    busy_until: Duration,
 }
 
 impl Speed {
@@ -55,7 +61,7 @@ impl Speed {
         // The initial guess is 100 MiB/s. It counts as only 10 ms of work, so a few slices correct
         // it.
         let work = (1 << 20, Duration::from_millis(10));
-        Speed { work, window: (now, 0), write_rate: None }
+        Speed { work, window: (now, 0), write_rate: None, busy_until: now }
     }
 
     /// Records that a slice has processed `bytes` in the time `took`.
@@ -78,7 +84,7 @@ impl Speed {
 
     /// Returns whether the store was idle at the last call of [`size_ratio`](Self::size_ratio).
     pub(crate) fn is_idle(&self) -> bool {
-        self.write_rate.is_some_and(|rate| rate <= IDLE_WRITE_RATE_MAX)
+        self.window.0.saturating_sub(self.busy_until) >= IDLE_AFTER
     }
 
     /// Returns the size ratio, in percent. `written` is the running total of the bytes written to
@@ -94,6 +100,9 @@ impl Speed {
             let rate = per_second(written.saturating_sub(written_before), elapsed);
             self.write_rate = Some(rate.max(earlier));
             self.window = (now, written);
+            if rate > IDLE_WRITE_RATE_MAX {
+                self.busy_until = now;
+            }
         }
 
         // During the first window the store counts as busy, so that a program that opens it only
@@ -188,5 +197,15 @@ mod tests {
             speed.record_slice(1 << 20, Duration::from_secs(1));
         }
         assert_eq!(speed.capacity(2) / MIB, 2);
+    }
+
+    #[test]
+    fn a_store_is_idle_only_after_thirty_seconds_without_writes() {
+        let mut speed = Speed::new(Duration::ZERO);
+        for second in 0..100 {
+            // A batch arrives every 15 seconds during the first minute.
+            speed.size_ratio(WINDOW * second, u64::from(second.min(60) / 15) * MIB, MIB);
+            assert_eq!(speed.is_idle(), second >= 90, "{second}");
+        }
     }
 }

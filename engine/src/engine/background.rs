@@ -40,7 +40,7 @@ use crate::{Error, Index, Result, Worked};
 /// In a store without jobs, each writer runs one slice of background work from this pressure on.
 const HELP_FROM: u32 = 600;
 /// How often an idle store checks for work. Failed work must be retried, and nothing signals when
-/// the last reader of an obsolete table goes away.
+/// the store becomes idle, or when the last reader of an obsolete table goes away.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// How long to sleep while waiting for another thread's flush.
 const PAUSE: Duration = Duration::from_millis(1);

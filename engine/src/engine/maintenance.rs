@@ -9,6 +9,7 @@ use strandline_disk::{Disk, OpenMode, Pacer};
 use strandline_wal::{Lsn, Wal};
 
 use crate::compaction::picker::ManualCompaction;
+use crate::compaction::scheduler::IDLE_GARBAGE_PERCENT;
 use crate::table::{TableId, needs_recompression};
 use crate::types::key::FullRange;
 use crate::{
@@ -124,11 +125,20 @@ impl Engine {
     ) -> Result<ManualCompaction> {
         self.flush()?;
         let tree = &self.inner.tree;
+
+        // Garbage is collected in all value files. Under a limit on the rate, a small range must
+        // not wait for more of that than the store does anyway.
+        let range = FullRange::new(keyspace, range);
+        let is_whole_keyspace = range == FullRange::new(keyspace, &Range::all());
+        let mut garbage_percent_max = tree.options.garbage_percent_max;
+        if tree.options.compaction_rate.is_none() || is_whole_keyspace {
+            garbage_percent_max = garbage_percent_max.min(IDLE_GARBAGE_PERCENT);
+        }
         let manual = ManualCompaction {
-            range: FullRange::new(keyspace, range),
+            range,
             flushed: tree.flushed(),
             first_new_table: TableId(tree.storage.next_table.load(Ordering::Relaxed)),
-            garbage_percent_max: tree.options.garbage_percent_max,
+            garbage_percent_max,
             value_files: BTreeSet::new(),
             cancel: cancel.clone(),
         };

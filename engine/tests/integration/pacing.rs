@@ -173,12 +173,45 @@ fn an_idle_store_frees_overwritten_large_values_and_comes_to_rest() {
     }
     assert!(percent() > 150, "{} % under load", percent());
 
-    for _ in 0..10 {
-        disk.advance_clock(Duration::from_secs(1));
-        work(&engine).unwrap();
-    }
+    let rest = || {
+        for _ in 0..40 {
+            disk.advance_clock(Duration::from_secs(1));
+            work(&engine).unwrap();
+        }
+    };
+
+    // A rewrite would only add to the files that this reader keeps on disk.
+    let view = engine.view();
+    rest();
+    assert!(percent() > 140, "{} % with a reader", percent());
+    drop(view);
+
+    rest();
     assert!(percent() <= 133, "{} % when idle", percent());
 
     disk.advance_clock(Duration::from_secs(3600));
     assert_eq!(engine.work().unwrap(), Worked::Idle);
+}
+
+/// Regression: it left up to 40% of garbage, which stayed if the store was then closed.
+#[test]
+fn a_manual_compaction_leaves_no_more_garbage_than_an_idle_store() {
+    let engine = open(&SimulatedDisk::new(1), &defaults()).unwrap();
+    for count in [100, 50] {
+        write(&engine, 0..count, 4000);
+        engine.flush().unwrap();
+    }
+    engine.compact_range(KEYSPACE, &Range::all()).unwrap();
+    assert!(engine.stats().0.stored_bytes() < 100 * 5000);
+}
+
+#[test]
+fn a_manual_compaction_does_not_wait_for_a_paced_merge_of_other_keys() {
+    let disk = SimulatedDisk::new(1);
+    let engine = open(&disk, &limited(1 << 10)).unwrap();
+    flush_runs(&engine, 4);
+    work(&engine).unwrap();
+
+    engine.compact_range(KEYSPACE, &Range::prefix(b"other")).unwrap();
+    assert_eq!(engine.stats().0.compactions, 0);
 }

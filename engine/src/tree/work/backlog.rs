@@ -25,6 +25,10 @@ use crate::tree::lsm::LIST_LOCK;
 use crate::value::garbage::Usage;
 use crate::{Result, Tree};
 
+/// The limit on compaction gives way when the files that a part keeps on disk, although others have
+/// replaced them, exceed this many times `table_size`.
+const PINNED_TABLES_MAX: u64 = 4;
+
 /// The measurements of background work. Every write reads the atomics, which change at most once
 /// per slice.
 pub(crate) struct Gauges {
@@ -34,6 +38,9 @@ pub(crate) struct Gauges {
     flushed_memory: AtomicU64,
     /// The estimated number of cells in tables that newer ones have replaced or deleted.
     obsolete_cells: AtomicU64,
+    /// The estimated bytes of large values that are overwritten or deleted, but whose pointers no
+    /// merge has dropped yet. It is kept only under a limit on the rate of compaction.
+    pub(super) dead_bytes: AtomicU64,
     /// How much of level 0 the running compaction has merged, in thousandths of a run.
     level_0_progress: AtomicU64,
     /// Whether disk space was scarce when a compaction was last picked. Writers read this copy,
@@ -49,6 +56,7 @@ impl Gauges {
             read_surplus: Mutex::default(),
             flushed_memory: AtomicU64::new(0),
             obsolete_cells: AtomicU64::new(guess_obsolete_cells(version)),
+            dead_bytes: AtomicU64::new(0),
             level_0_progress: AtomicU64::new(0),
             is_short_of_space: AtomicBool::new(false),
         }
@@ -155,23 +163,43 @@ impl Tree {
 
     /// Returns the limit on compaction in bytes per second, unless there is none or it gives way.
     ///
-    /// It gives way as soon as the backlog of compaction slows writers down, or disk space is
-    /// scarce. The store then works as it would without a limit, and so keeps the same bounds on
-    /// stalls and on space (invariant E17). Full memtables do not count, as flushes are not paced.
+    /// It gives way as soon as the backlog of compaction is large enough to slow writers down, a
+    /// paused part keeps too many replaced files, or disk space is scarce. The store then works as
+    /// it would without a limit, and so keeps about the same bounds on stalls and on space
+    /// (invariant E17). Full memtables do not count, as flushes are not paced. Unlike in
+    /// [`pressure`](Self::pressure), the backlog also counts while a table is corrupt.
     pub(super) fn compaction_rate(&self) -> Option<u64> {
         let rate = self.options.compaction_rate?;
+        let memtable_size = self.memtable_size();
         let mut backlog = Backlog::default();
         self.measure_tables(&self.state().version, &mut backlog);
 
         // An overwritten large value counts as garbage only when a merge has dropped its pointer,
-        // and the limit delays that merge. The share of obsolete cells estimates such values.
-        let Backlog { tables, values, .. } = &mut backlog;
-        let overwritten = u128::from(values.live()) * u128::from(tables.garbage);
-        values.garbage += (overwritten / u128::from(tables.bytes.max(1))) as u64;
+        // and the limit delays that merge. One flush adds up to a memtable's worth at any rate.
+        let dead = self.gauges.dead_bytes.load(Ordering::Relaxed);
+        let delayed = dead.saturating_sub(memtable_size as u64);
+        backlog.values.garbage += delayed.min(backlog.values.live());
 
-        let (pressure, _) = backpressure::pressure(&backlog, self.memtable_size(), &self.options);
-        let gives_way = pressure > 0 || self.is_short_of_space();
+        let (pressure, _) = backpressure::pressure(&backlog, memtable_size, &self.options);
+        let gives_way = pressure > 0 || self.is_short_of_space() || self.has_pinning_part();
         (!gives_way || canary!("engine/pacing-never-gives-way")).then_some(rate)
+    }
+
+    /// Returns whether too many replaced files have piled up since a compaction began its latest
+    /// part. A part reads one version, and keeps files of that version on disk until it ends.
+    fn has_pinning_part(&self) -> bool {
+        let held = self.held_bytes();
+        self.compactions.running().iter().any(|job| {
+            let before = job.held_before.fetch_min(held, Ordering::Relaxed);
+            held.saturating_sub(before) > self.options.table_size.saturating_mul(PINNED_TABLES_MAX)
+        })
+    }
+
+    /// Returns the bytes of the replaced files that readers, backups or compactions still use.
+    pub(super) fn held_bytes(&self) -> u64 {
+        let obsolete = self.obsolete.lock().expect(LIST_LOCK);
+        let held = obsolete.iter().filter(|table| Arc::strong_count(table) > 1);
+        held.map(|table| table.meta().size).sum()
     }
 
     /// Returns whether the backlog is so large that writers must wait.
@@ -190,6 +218,8 @@ impl Tree {
 
     /// Returns how busy the store is, for the choice of compactions.
     pub(crate) fn load(&self) -> Load {
+        // A rewrite takes more space instead of less while a reader keeps its inputs on disk.
+        let has_held_files = self.held_bytes() > 0;
         let state = self.state();
         let unflushed = (state.active.size() + state.sealed_size()) as u64;
         let written = self.gauges.flushed_memory.load(Ordering::Relaxed) + unflushed;
@@ -199,7 +229,7 @@ impl Tree {
         let capacity = speed.capacity(self.threads);
         let capacity = self.options.compaction_rate.map_or(capacity, |rate| rate.min(capacity));
         let size_ratio = speed.size_ratio(now, written, capacity);
-        let is_idle = speed.is_idle();
+        let is_idle = speed.is_idle() && !has_held_files;
         drop(speed);
 
         // While writers are throttled, the measured rate understates their demand, so the store
@@ -228,5 +258,90 @@ impl Tree {
         self.gauges.speed().record_slice(progress.bytes, took);
         self.counters().slices += 1;
         Ok(progress)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use strandline_disk::simulated::{Random, SimulatedDisk};
+
+    use super::*;
+    use crate::testing::{KEYSPACE, key};
+    use crate::{Batch, Index, Options, Worked};
+
+    fn open(disk: &Arc<SimulatedDisk>, rate: u64) -> Tree {
+        let options = Options {
+            memtable_size: 64 << 10,
+            table_size: 64 << 10,
+            compaction_rate: Some(rate),
+            ..Options::default()
+        };
+        Tree::open(disk.clone(), Path::new("/db"), options).unwrap()
+    }
+
+    /// Seals a memtable with random values of `len` bytes.
+    fn write(tree: &Tree, keys: impl IntoIterator<Item = u64>, len: usize) {
+        let index = Index(tree.applied().0 + 1);
+        let mut random = Random::new(index.0);
+        let mut value = vec![0; len];
+        let mut batch = Batch::new();
+        for number in keys {
+            random.fill(&mut value);
+            batch.put(KEYSPACE, &key(number), &value).unwrap();
+        }
+        tree.apply(index, &batch);
+        tree.seal(Vec::new());
+    }
+
+    /// Works until a pause. Returns whether the limit was in force all the time.
+    fn work(tree: &Tree) -> bool {
+        let mut is_kept = true;
+        while tree.work(tree.applied()).unwrap() == Worked::Done {
+            is_kept &= tree.compaction_rate().is_some();
+        }
+        is_kept
+    }
+
+    /// Regression: the limit gave way most of the time, although no writer was slowed down.
+    #[test]
+    fn a_sufficient_rate_is_kept_beside_large_values() {
+        for overwrites_large_values in [true, false] {
+            let disk = SimulatedDisk::new(1);
+            let tree = open(&disk, 1 << 20);
+            let mut random = Random::new(1);
+            for round in 0..120 {
+                if round < 40 {
+                    write(&tree, 12 * round..12 * (round + 1), 4000);
+                } else if overwrites_large_values {
+                    write(&tree, (0..12).map(|_| random.below(480)), 4000);
+                } else {
+                    write(&tree, 1000..1300, 8);
+                }
+
+                for _ in 0..10 {
+                    assert!(work(&tree), "{round}: {:?}", tree.stats());
+                    disk.advance_clock(Duration::from_millis(100));
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_limit_gives_way_when_replaced_files_pile_up_during_a_part() {
+        let tree = open(&SimulatedDisk::new(1), 1 << 10);
+        write(&tree, 1000..1100, 4000);
+        for _ in 0..3 {
+            write(&tree, 0..100, 100);
+        }
+        write(&tree, 0..1, 100);
+        work(&tree);
+        assert!(tree.compaction_pause().is_some());
+
+        // Pretend that a rewrite has replaced the value file, which the paused merge holds.
+        let files: Vec<_> = tree.state().version.values.tables().cloned().collect();
+        tree.obsolete.lock().unwrap().extend(files);
+        assert_eq!(tree.compaction_rate(), None);
     }
 }

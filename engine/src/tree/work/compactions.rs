@@ -24,7 +24,7 @@ use strandline_disk::canary;
 
 use super::{SLICE_LEN, Worked};
 use crate::compaction::merge::Merge;
-use crate::compaction::pacing::{Cancellations, RateLimit};
+use crate::compaction::pacing::{CancelToken, Cancellations, RateLimit};
 use crate::compaction::picker::{ManualCompaction, Task};
 use crate::compaction::range_locks::{RangeLock, RangeLocks};
 use crate::compaction::scheduler::{Scheduler, pick_manual};
@@ -34,6 +34,7 @@ use crate::manifest::version::Version;
 use crate::manifest::{LEVELS, VALUES};
 use crate::table::TableId;
 use crate::tree::lsm::{ERROR_LOCK, LIST_LOCK};
+use crate::types::key::FullRange;
 use crate::{Error, Index, Result, Tree};
 
 /// How long a manual compaction sleeps while other threads run the parts that it waits for.
@@ -86,6 +87,10 @@ pub(in crate::tree) struct Picking {
     manual: usize,
     /// The last merge that a manual compaction has started.
     manual_job: Weak<Compaction>,
+    /// The token of that manual compaction.
+    manual_cancel: Option<CancelToken>,
+    /// The last version for which `estimate_for_pacing` has finished.
+    estimated: Option<u64>,
     /// The corrupt tables on which a compaction has failed, each with the flushed index when that
     /// compaction began. Later compactions avoid them.
     corrupt: BTreeMap<TableId, Index>,
@@ -180,8 +185,16 @@ impl Tree {
             let picking = self.compactions.picking();
             let range_locks = self.compactions.range_locks();
             // Normally this also waits for the running compactions to end. Under backpressure it
-            // does not, because one is then always running.
-            let is_done = (self.compactions.running().is_empty() || self.pressure().0 > 0)
+            // does not, because one is then always running. Under a limit on the rate, a merge of
+            // other keys can take hours, so it does not count.
+            let is_awaited = |job: &Arc<Compaction>| {
+                self.options.compaction_rate.is_none()
+                    || manual.range == FullRange::everything()
+                    || std::ptr::eq(Arc::as_ptr(job), picking.manual_job.as_ptr())
+                    || job.range_lock.has_keys_in(&manual.range)
+            };
+            let has_ended = !self.compactions.running().iter().any(is_awaited);
+            let is_done = (has_ended || self.pressure().0 > 0)
                 && pick_manual(&self.state().version, manual, &self.options, &range_locks)
                     .is_none();
             if is_done {
@@ -200,13 +213,14 @@ impl Tree {
         result
     }
 
-    /// Ends the merge that a manual compaction has started, which other threads would otherwise
-    /// finish. If it belongs to a manual compaction that goes on, that one starts it again.
+    /// Ends the merge that a cancelled manual compaction has started, which other threads would
+    /// otherwise finish. The merge of a later call goes on.
     fn abandon_manual_job(&self) {
         // Closing abandons all compactions.
         let Ok(_guard) = self.storage.lock_for_changes() else { return };
         let mut picking = self.compactions.picking();
-        if let Some(job) = picking.manual_job.upgrade() {
+        let is_cancelled = picking.manual_cancel.as_ref().is_some_and(|own| own.check().is_err());
+        if let Some(job) = picking.manual_job.upgrade().filter(|_| is_cancelled) {
             self.end_compaction(&mut picking, &job);
         }
     }
@@ -293,6 +307,7 @@ impl Tree {
             Some(Taken::Paused(number, part)) => (number, *part),
             Some(Taken::New(number, share)) => {
                 self.wait_for_readers();
+                job.held_before.store(self.held_bytes(), Ordering::Relaxed);
                 let version = Arc::clone(&self.state().version);
                 let mut storage = self.storage.clone();
                 storage.options.keys_max = self.table_keys_max();
@@ -501,6 +516,10 @@ impl Tree {
             picking.idle_at = None;
         }
 
+        if self.estimate_for_pacing(picking, version) == Worked::Done {
+            return Ok(Worked::Done);
+        }
+
         let load = self.load();
         let now = Some(Conditions {
             version: version.number,
@@ -532,6 +551,7 @@ impl Tree {
             let next = pick_manual(version, manual, &self.options, &range_locks);
             if let Some(task) = range_locks.admit(&version.shape(), next) {
                 picking.manual_job = self.start(picking, version, task)?;
+                picking.manual_cancel = Some(manual.cancel.clone());
                 return Ok(Worked::Done);
             }
         }
@@ -556,6 +576,24 @@ impl Tree {
                 Ok(Worked::Idle)
             }
         }
+    }
+
+    /// Under a limit on the rate, estimates the dead bytes of one more table, and publishes the sum.
+    fn estimate_for_pacing(&self, picking: &mut Picking, version: &Version) -> Worked {
+        if self.options.compaction_rate.is_none() || picking.estimated == Some(version.number) {
+            return Worked::Idle;
+        }
+
+        // Writers that are being slowed down must not wait for the samples.
+        let dead_bytes = &mut picking.scheduler.dead_bytes;
+        let may_sample = !version.values.all().is_empty() && self.pressure().0 == 0;
+        let has_sampled = may_sample && dead_bytes.estimate_next(version);
+        self.gauges.dead_bytes.store(dead_bytes.total(version), Ordering::Relaxed);
+        if has_sampled {
+            return Worked::Done;
+        }
+        picking.estimated = Some(version.number);
+        Worked::Idle
     }
 
     /// Starts `task`, and returns its compaction unless it is complete already.
@@ -637,8 +675,8 @@ mod tests {
     use strandline_disk::SimulatedDisk;
 
     use super::*;
-    use crate::Options;
     use crate::testing::{KEYSPACE, batch, key};
+    use crate::{Options, Range};
 
     /// Regression: the removal of a dead value file was picked first and then refused, so level 0
     /// filled up. Value files were not rewritten either.
@@ -662,5 +700,28 @@ mod tests {
             // The regular tasks must have kept up, so that writers are not even slowed down.
             assert_eq!(tree.write_limit(), None, "{:?}", tree.stats());
         }
+    }
+
+    #[test]
+    fn a_cancelled_call_does_not_end_the_merge_of_a_later_one() {
+        let tree = Tree::open(SimulatedDisk::new(1), Path::new("/db"), Options::default()).unwrap();
+        tree.apply(Index(1), &batch(&key(0), b"value"));
+        tree.seal(Vec::new());
+        while tree.work(Index(1)).unwrap() == Worked::Done {}
+
+        let request = || ManualCompaction {
+            range: FullRange::new(KEYSPACE, &Range::all()),
+            flushed: Index(1),
+            first_new_table: TableId(u64::MAX),
+            garbage_percent_max: 40,
+            value_files: BTreeSet::new(),
+            cancel: tree.compactions.cancellations.token(),
+        };
+        let earlier = request();
+        tree.compactions.cancellations.cancel();
+        tree.start_next(&mut tree.compactions.picking(), Some(&request())).unwrap();
+
+        assert!(matches!(tree.compact_manually(&earlier, || ()), Err(Error::Cancelled)));
+        assert_eq!(tree.compactions.running().len(), 1);
     }
 }
