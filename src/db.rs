@@ -582,10 +582,11 @@ impl Db {
     /// # Ok::<(), strandline::Error>(())
     /// ```
     ///
-    /// In a replicated store, call it on every node: on the leader first, and on witnesses last. On
-    /// a data node it covers the deletions that any node has acknowledged. It trims the Raft log,
-    /// so a node that is down catches up from a snapshot. It also deletes the stored replies of
-    /// commands, so a write whose reply is lost at that moment ends with [`Error::Unknown`].
+    /// In a replicated store, call it on every node, and on the leader first. On a data node it
+    /// covers the deletions that any node has acknowledged. It trims the Raft log, so a node that is
+    /// down catches up from a snapshot. It also deletes the stored replies of commands, so a write
+    /// whose reply is lost at that moment ends with [`Error::Unknown`]. On a witness it succeeds only
+    /// while all data nodes are running.
     ///
     /// # Errors
     ///

@@ -201,6 +201,12 @@ pub enum Holder {
          call again when it has finished"
     )]
     Backup,
+    /// This node is a witness, and its log may be the second copy of writes that a data node lacks.
+    #[error(
+        "this witness keeps its log until every data node has confirmed that it has those writes; \
+         call again when all data nodes are running and have caught up"
+    )]
+    Replica,
     /// An ingestion or a copy of a keyspace is unfinished, possibly on a node that is down.
     #[error(
         "an ingestion or a copy of a keyspace is unfinished; call again when it has ended, or when \

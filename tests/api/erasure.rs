@@ -254,14 +254,57 @@ fn each_replica_is_erased_and_one_that_was_down_catches_up() {
     }
 }
 
+/// Node 3 is the witness. It has no change feed, so its `retain_commits` must have no effect.
+fn open_beside_witness(cluster: &Cluster, id: u64) -> Db {
+    let options = Db::options().retain_commits(if id == 3 { 1000 } else { 0 });
+    options.replicated(cluster.options(id).witness(id == 3)).open(cluster.dir(id)).unwrap()
+}
+
+fn found_with_witness(cluster: &Cluster) -> [Db; 3] {
+    std::thread::scope(|scope| {
+        let opening = [1, 2, 3].map(|id| scope.spawn(move || open_beside_witness(cluster, id)));
+        opening.map(|thread| thread.join().unwrap())
+    })
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_witness_keeps_the_second_copy_of_a_write() {
+    let cluster = Cluster::unfounded(3);
+    let [first, second, witness] = found_with_witness(&cluster);
+    second.put("earlier", "").and_then(|()| second.close()).unwrap();
+    wait_for(|| first.put("key", secret()).ok());
+    assert_eq!(holder(&witness), Holder::Replica);
+
+    // Only the witness can now bring the write to the other data node.
+    first.close().unwrap();
+    let second = open_beside_witness(&cluster, 2);
+    assert!(wait_for(|| second.contains_key("key").ok()));
+}
+
+/// A canary is on for a whole process, so this runs the test above in another one.
+#[test]
+#[ignore = "slow"]
+#[cfg(debug_assertions)]
+fn the_canary_of_an_erased_second_copy_is_caught() {
+    const IS_CHILD: &str = "STRANDLINE_TEST_SECOND_COPY";
+    if std::env::var_os(IS_CHILD).is_some() {
+        strandline_disk::canary::switch_on("raft/witness-erases-second-copy");
+        assert!(std::panic::catch_unwind(a_witness_keeps_the_second_copy_of_a_write).is_err());
+        return;
+    }
+
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    child.args(["--ignored", "the_canary_of_an_erased_second_copy"]).env(IS_CHILD, "1");
+    let output = child.output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_witness_erases_its_log() {
     let cluster = Cluster::unfounded(3);
-    let open = |id| cluster.open_with(id, cluster.options(id).witness(id == 3)).unwrap();
-    let nodes = std::thread::scope(|scope| {
-        [1, 2, 3].map(|id| scope.spawn(move || open(id))).map(|thread| thread.join().unwrap())
-    });
+    let nodes = found_with_witness(&cluster);
 
     nodes[0].put("key", secret()).and_then(|()| nodes[0].delete("key")).unwrap();
     wait_for(|| holders(&cluster.dir(3)).pop());

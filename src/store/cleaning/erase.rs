@@ -160,13 +160,17 @@ impl<'a> Call<'a> {
 
         // An archiver usually catches up soon, but retention ends only with more commits.
         let end = Index(log.old_ends().last().map_or(0, |end| end.0));
-        let goal = end.min(erasure.last_unretained());
+        // A witness serves no change feed.
+        let goal = if self.is_witness() { end } else { end.min(erasure.last_unretained()) };
         let trimmed = self.wait_for(|| {
             erasure.trim_log(goal);
             Ok((!is_trimmed_through(goal)).then_some(Error::NotErased(Holder::Backup)))
         });
         if !matches!(trimmed, Err(Error::NotErased(_))) {
             trimmed?;
+        }
+        if self.is_witness() && !is_trimmed_through(goal) {
+            return Ok(Some(Holder::Replica));
         }
         let holder = if is_trimmed_through(goal) {
             Holder::ChangeFeed { erased_through: Position(self.engine.log().first().0 - 1) }

@@ -176,7 +176,8 @@ pub enum Body {
         /// The context of the request.
         context: Bytes,
     },
-    /// Sent by a replica that may have lost data, to learn where the log of a peer ends.
+    /// Sent by a replica that may have lost data, to learn where the log of a peer ends. With a
+    /// reserved nonce, a witness asks which committed entries the peer has.
     Probe {
         /// The sender's incarnation, which changes whenever its Raft restarts. The answer repeats
         /// it.

@@ -59,6 +59,7 @@ use crate::raft::recovery::log::LogRepair;
 use crate::raft::recovery::rejoin::Rejoin;
 use crate::raft::recovery::state::{Resign, StateRepair};
 use crate::raft::recovery::tail::TailRepair;
+use crate::raft::snapshot::copies::{self, Copies};
 use crate::raft::snapshot::receive::{Arrival, Installed, Receiver};
 use crate::raft::snapshot::retention::Retention;
 use crate::raft::snapshot::send::{ChunkRequest, Sender};
@@ -82,6 +83,7 @@ pub struct RaftReplica {
     invariants: Invariants,
     sender: Sender,
     retention: Retention,
+    copies: Copies,
     receiver: Receiver,
     rejoin: Rejoin,
     history: HistoryGuard,
@@ -131,6 +133,7 @@ impl RaftReplica {
             invariants: Invariants::default(),
             sender: Sender::default(),
             retention: Retention::default(),
+            copies: Copies::default(),
             receiver: Receiver::new(Arc::clone(&disk), &core.options.db.group.dir(dir)),
             rejoin: Rejoin::new(incarnation),
             history,
@@ -631,7 +634,8 @@ impl RaftReplica {
             self.tick_full_disks(output);
             self.tick_state_repair(output);
             self.sender.tick(&mut self.core, output);
-            self.retention.tick(&mut self.core, &mut self.sender);
+            self.copies.tick(&self.core, output);
+            self.retention.tick(&mut self.core, &mut self.sender, &self.copies);
 
             // Each of these may start an exclusive task, after which the others must wait.
             self.tick_rejoin(output);
@@ -980,6 +984,10 @@ impl RaftReplica {
             Body::Snapshot(_) => {}
             Body::ReadRequest { context } => {
                 self.reads.receive_request(core, from, (term, context), output)?
+            }
+            Body::Probe { nonce: copies::QUESTION, .. } => copies::answer(core, from, output),
+            Body::ProbeAnswer { nonce: copies::ANSWER, last, .. } => {
+                self.copies.receive_answer(from, last)
             }
             Body::Probe { nonce, last } => {
                 self.rejoin.answer_probe(core, from, nonce, last, output)

@@ -24,6 +24,7 @@
 //! A *checkpoint* is the manifest and the tables that hold the state at the flushed index. To *pin*
 //! it is to keep compactions from deleting its files.
 
+pub(crate) mod copies;
 mod failures;
 pub(crate) mod receive;
 pub(crate) mod retention;

@@ -9,8 +9,9 @@
 //! - Below the limit, a leader trims the entries that every peer has.
 //! - Below the limit, a follower trims nothing until the group is idle, because it may be elected
 //!   and then need the entries for its peers.
-//! - An erasure of deleted values trims any replica's log as far as it asks. A peer that then lacks
-//!   entries gets a snapshot.
+//! - An erasure of deleted values trims the log as far as it asks. A peer that then lacks entries
+//!   gets a snapshot. A witness has none to send, so it trims only the entries of which all other
+//!   voters have [copies](super::copies).
 //!
 //! A peer that gets a snapshot *pins* the entries after it. If they were trimmed, it would need
 //! another snapshot, and under steady writes it might never catch up. A pinned log may therefore
@@ -38,6 +39,7 @@ use strandline_disk::canary;
 use strandline_engine::Index;
 use strandline_wal::{Lsn, Stats};
 
+use super::copies::Copies;
 use super::send::{Pin, Sender};
 use crate::raft::core::Core;
 
@@ -108,7 +110,7 @@ impl Retention {
     }
 
     /// Trims the entries that are no longer needed, and updates the writers' budget.
-    pub(crate) fn tick(&mut self, core: &mut Core, sender: &mut Sender) {
+    pub(crate) fn tick(&mut self, core: &mut Core, sender: &mut Sender, copies: &Copies) {
         let held = if self.is_throttling(core) && !sender.has_requests() { 100 } else { 0 };
         self.overtime = (self.overtime + held).saturating_sub(SPARE_COST_PERCENT);
 
@@ -144,12 +146,12 @@ impl Retention {
         }
 
         self.trim(core, sender, log.live_bytes, len_max);
-        self.trim_for_erasure(core, sender);
+        self.trim_for_erasure(core, sender, copies);
     }
 
     /// Trims the entries that an erasure asks for. Its own thread cannot do that, because Raft
     /// expects the start of the log to stay the same during a step.
-    fn trim_for_erasure(&mut self, core: &Core, sender: &Sender) {
+    fn trim_for_erasure(&mut self, core: &Core, sender: &Sender, copies: &Copies) {
         let Some(wanted) = core.engine().trim_for_erasure() else {
             self.erasure_ticks = 0;
             return;
@@ -157,6 +159,7 @@ impl Retention {
         self.erasure_ticks += 1;
 
         let mut unneeded = wanted.min(core.apply_tracker.flushed()).min(core.consensus.committed());
+        unneeded = unneeded.min(copies.last_spare(core));
         if core.consensus.is_leader() && self.erasure_ticks <= ERASURE_GRACE_TICKS {
             let peers = core.consensus.progress().into_iter();
             unneeded = peers.map(|peer| Index(peer.matched)).fold(unneeded, Index::min);
