@@ -215,8 +215,8 @@ pub enum Holder {
     Ingestion,
     /// The store does not use this file or directory, but cannot remove it.
     #[error(
-        "of {}; if a repair has set it aside, remove it yourself; otherwise wait for ingestions \
-         and snapshot transfers to end, or reopen the store",
+        "of {}; if it has been set aside or is not the store's own, remove it yourself; otherwise \
+         wait for ingestions and snapshot transfers to end, or reopen the store",
         .0.display()
     )]
     File(PathBuf),

@@ -157,6 +157,18 @@ fn a_file_that_a_repair_has_set_aside_is_reported_and_kept() {
 }
 
 #[test]
+fn a_file_of_an_unknown_kind_is_reported() {
+    let (dir, db) = open();
+    for name in ["0000000000000001.segment.unreadable", "copy.segment", "copy"] {
+        let path = strandline_engine::log_dir(dir.path()).join(name);
+        std::fs::write(&path, secret()).unwrap();
+        assert_eq!(holder(&db), Holder::File(path.clone()));
+        std::fs::remove_file(path).unwrap();
+    }
+    db.erase_deleted().unwrap();
+}
+
+#[test]
 #[ignore = "slow"]
 fn erasures_finish_under_load_and_end_when_the_store_closes() {
     let dir = tempfile::tempdir().unwrap();

@@ -11,7 +11,7 @@
 //! | journal | removed, once the WAL is synced |
 //! | file of a snapshot transfer | removed by the replica |
 //! | file of an unfinished ingestion | reported |
-//! | file that a repair has set aside | reported, because it may be the only copy of lost writes |
+//! | file that is set aside, or of an unknown kind | reported, because it may be the only copy of lost writes |
 //! | manifest, hard state, watermarks, reserve | left alone, because they hold no values |
 //!
 //! Nothing about an erasure is stored. Each step leaves a valid store, and after a crash the
@@ -234,7 +234,7 @@ impl<'a> Call<'a> {
         Ok(false)
     }
 
-    /// Looks for the files of a snapshot transfer, and for those that a repair has set aside.
+    /// Looks for the files of a snapshot transfer, and for those that the store does not use.
     fn check_other_files(&self) -> Result<()> {
         let (disk, dir) = self.store.location();
         let group = self.group();
@@ -243,18 +243,22 @@ impl<'a> Call<'a> {
         // This is `INCOMING_DIR` of `strandline_replication`.
         let incoming = group.dir(dir).join("state.incoming");
         if disk.exists(&incoming)? {
-            self.wait_for(|| Ok(held(find(disk, &incoming, "", "")?)))?;
+            self.wait_for(|| Ok(held(find(disk, &incoming, &|_| true)?)))?;
             disk.sync_dir(&incoming)?;
         }
 
-        for (dir, prefix) in [
-            (dir.to_owned(), "discarded-"),
-            (GroupId::parent_dir(dir), &format!("{group}.")),
-            (group.dir(dir), ""),
-            (group.log_dir(dir), ""),
-            (group.state_dir(dir), ""),
-        ] {
-            if let Some(error) = held(find(disk, &dir, prefix, ".aside")?) {
+        // The first two directories also have files of the program, and of other stores.
+        let aside = format!("{group}.");
+        let is_unknown = |name: &str| !is_known(name);
+        let searches: [(PathBuf, &dyn Fn(&str) -> bool); 5] = [
+            (dir.to_owned(), &|name| name.starts_with("discarded-")),
+            (GroupId::parent_dir(dir), &|name| name.starts_with(&aside)),
+            (group.dir(dir), &is_unknown),
+            (group.log_dir(dir), &is_unknown),
+            (group.state_dir(dir), &is_unknown),
+        ];
+        for (dir, is_holder) in searches {
+            if let Some(error) = held(find(disk, &dir, is_holder)?) {
                 return Err(error);
             }
         }
@@ -279,12 +283,31 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Returns a file in `dir` whose name starts with `prefix` and contains `part`.
-fn find(disk: &dyn Disk, dir: &Path, prefix: &str, part: &str) -> Result<Option<PathBuf>> {
-    let mut names = disk.list(dir)?.into_iter();
-    Ok(names
-        .find(|name| name.starts_with(prefix) && name.contains(part))
-        .map(|name| dir.join(name)))
+/// Returns a file in `dir` whose name is wanted.
+fn find(disk: &dyn Disk, dir: &Path, is_wanted: &dyn Fn(&str) -> bool) -> Result<Option<PathBuf>> {
+    Ok(disk.list(dir)?.into_iter().find(|name| is_wanted(name)).map(|name| dir.join(name)))
+}
+
+/// Returns whether a file below a group's directory holds no values, or another step erases it.
+fn is_known(name: &str) -> bool {
+    const NAMES: [&str; 9] = [
+        "log",
+        "state",
+        "state.incoming",
+        "hard-state",
+        "hard-state.watermark",
+        "commit-point",
+        "CURRENT",
+        "LOCK",
+        "WATERMARK",
+    ];
+    const EXTENSIONS: [&str; 4] = ["table", "segment", "unfinished", "replacement"];
+
+    let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+    let is_numbered = |(stem, extension)| is_number(stem) && EXTENSIONS.contains(&extension);
+    NAMES.contains(&name.strip_suffix(".tmp").unwrap_or(name))
+        || name.strip_prefix("MANIFEST-").is_some_and(is_number)
+        || name.split_once('.').is_some_and(is_numbered)
 }
 
 fn table_holder(holder: TableHolder) -> Holder {
