@@ -197,8 +197,9 @@ pub enum Holder {
     /// A backup, a checkpoint or a snapshot for another replica is being made, or an archiver has
     /// yet to copy the WAL.
     #[error(
-        "a backup, an archiver, a checkpoint or a snapshot for another replica is copying them; \
-         call again when it has finished"
+        "an archiver has yet to copy them, or a backup, a checkpoint or a snapshot for another \
+         replica is being made; call the archiver's `archive_log` or `backup` or drop it, or wait \
+         for the copy, and call again"
     )]
     Backup,
     /// This node is a witness, and its log may be the second copy of writes that a data node lacks.

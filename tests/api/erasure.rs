@@ -132,6 +132,38 @@ fn the_holder_of_a_deleted_value_is_named() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn an_archiver_holds_only_the_commits_that_it_has_not_copied() {
+    use strandline::backup::{self, Point, Progress, Target};
+
+    let (dir, db) = open();
+    let other = tempfile::tempdir().unwrap();
+    let target = Target::open(other.path().join("backups").to_str().unwrap()).unwrap();
+    let mut archiver = db.archiver(&target).unwrap();
+    db.put("key", secret()).unwrap();
+    archiver.backup(&Progress::default()).unwrap();
+    db.delete("key").unwrap();
+
+    // The held segment is not copied in vain, which would give it a new time of creation.
+    let log_dir = strandline_engine::log_dir(dir.path());
+    let held = holders(&log_dir).pop().unwrap();
+    let created = || std::fs::metadata(&held).unwrap().created().ok();
+    let before = created();
+    assert_eq!(holder(&db), Holder::Backup);
+    assert_eq!(created(), before);
+
+    archiver.archive_log().unwrap();
+    assert_erases(&db, dir.path());
+
+    // The archive continues without a gap.
+    db.put("later", "").unwrap();
+    archiver.archive_log().unwrap();
+    let copy = other.path().join("restored");
+    backup::restore(&target, &copy, &Point::Latest).unwrap();
+    assert!(Db::open(&copy).unwrap().contains_key("later").unwrap());
+}
+
+#[test]
 fn a_full_disk_is_reported_and_the_store_keeps_working() {
     let disk = SimulatedDisk::new(1);
     let db = TestDisk::new(disk.clone()).open("/db").unwrap();

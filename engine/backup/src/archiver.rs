@@ -816,7 +816,7 @@ impl Archiver {
         }
         self.note_restorable();
         // The last archived entry is kept too, because it proves that the log continues the
-        // archive.
+        // archive. Only an erasure trims it, and this archiver can go on without that proof.
         self.hold.set(Index(tip.index));
     }
 

@@ -182,6 +182,7 @@ impl<'a> Erasure<'a> {
     /// that a little later, on the thread that reads its log.
     pub fn trim_log(&self, index: Index) {
         let inner = &self.engine.inner;
+        inner.background.holds.set_erasing(true);
         if inner.commit == Commit::WhenDurable {
             self.engine.trim(index.min(Index(inner.background.unneeded().0)));
         } else {
@@ -200,6 +201,7 @@ impl<'a> Erasure<'a> {
 impl Drop for Erasure<'_> {
     fn drop(&mut self) {
         self.engine.inner.background.erased_before.store(0, Ordering::Release);
+        self.engine.inner.background.holds.set_erasing(false);
     }
 }
 

@@ -1,8 +1,12 @@
 //! Lets a slow reader of the WAL, such as a log archive, delay its trimming.
 //!
-//! A *hold* is the first index that a reader still needs, like a replication slot in PostgreSQL.
-//! The WAL is trimmed only before the oldest hold. Writes take priority, so holds are ignored while
-//! the disk is full, and the oldest is released when the WAL grows too large.
+//! A *hold* is the last index that a reader has seen, like a replication slot in PostgreSQL. The WAL
+//! is trimmed only before the oldest hold. The reader needs only the later entries, but can
+//! recognize the log by that one after a restart. An erasure trims it too, because an idle store
+//! could otherwise never remove its last segment.
+//!
+//! Writes take priority, so holds are ignored while the disk is full, and the oldest is released
+//! when the WAL grows too large.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -38,6 +42,8 @@ struct Holds {
     all: Vec<Arc<AtomicU64>>,
     /// The position of the hold that was dropped last.
     dropped: Option<u64>,
+    /// Whether an erasure is trimming the WAL.
+    is_erasing: bool,
 }
 
 impl LogHolds {
@@ -75,7 +81,11 @@ impl LogHolds {
             }
             first = self.oldest();
         }
-        last.min(Index(first.saturating_sub(1)))
+        last.min(Index(if self.lock().is_erasing { first } else { first.saturating_sub(1) }))
+    }
+
+    pub(crate) fn set_erasing(&self, is_erasing: bool) {
+        self.lock().is_erasing = is_erasing;
     }
 
     fn oldest(&self) -> u64 {
@@ -93,6 +103,7 @@ impl Engine {
     /// Keeps the WAL from `first` on, in a standalone store or a replica. Writes take priority: the
     /// WAL is trimmed anyway when the disk is full. When the WAL exceeds 4 GiB or the
     /// [reader's share](Engine::reader_share), the oldest hold keeps nothing until it is set again.
+    /// An [erasure](Engine::begin_erasure) keeps only the entries after `first`.
     pub fn hold_log(&self, first: Index) -> LogHold {
         let hold = Arc::new(AtomicU64::new(first.0));
         self.inner.background.holds.lock().all.push(Arc::clone(&hold));

@@ -158,7 +158,7 @@ impl<'a> Call<'a> {
         let is_trimmed_through =
             |index: Index| log.old_ends().first().is_none_or(|end| end.0 > index.0);
 
-        // An archiver usually catches up soon, but retention ends only with more commits.
+        // An archiver may catch up soon, but retention ends only with more commits.
         let end = Index(log.old_ends().last().map_or(0, |end| end.0));
         // A witness serves no change feed.
         let goal = if self.is_witness() { end } else { end.min(erasure.last_unretained()) };
@@ -180,9 +180,11 @@ impl<'a> Call<'a> {
 
         // A segment can be trimmed at any time. In this order, it is then removed if it was missed.
         let has_deleted = self.log_has_deleted_value(last.min(end))?;
-        let is_exact = log.rewrite_kept()?;
+        // The copy would be wasted if the call fails anyway. But `ChangeFeed` promises that the
+        // older values are gone, and they may be in the stale tail of a segment.
+        let is_clean = !(has_deleted && holder == Holder::Backup) && log.rewrite_kept()?;
         self.wait_for(|| Ok((!log.remove_trimmed()?).then_some(Error::NotErased(Holder::Backup))))?;
-        Ok((has_deleted || !is_exact).then_some(holder))
+        Ok((has_deleted || !is_clean).then_some(holder))
     }
 
     fn log_has_deleted_value(&self, last: Index) -> Result<bool> {
