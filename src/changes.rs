@@ -23,6 +23,7 @@ use strandline_wal::Lsn;
 
 use crate::keys::layout::Layout;
 use crate::store::Store;
+use crate::store::cleaning::feeds::Bookmark;
 use crate::store::write::waiting::block_on;
 use crate::store::write::{is_internal, lock};
 use crate::{Bytes, Error, KeyType, Keyspace, Result, Value, ValueType};
@@ -161,6 +162,8 @@ pub struct ChangeFeed<K = Bytes, V = Bytes> {
     /// The Raft term in which those fragments were logged.
     fragments_term: u64,
     store: Arc<Store>,
+    /// Tells an erasure where `entries` end. It may move that past entries without changes.
+    bookmark: Arc<Bookmark>,
     /// The keyspace to which the feed is limited.
     only: Option<KeyspaceId>,
     /// A position by which the keyspace `only` is known to have been dropped. The feed ends there.
@@ -208,19 +211,23 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         // The drop may precede `position`, in which case the feed never comes across it.
         let is_dropped = only.is_some_and(|keyspace| store.check_keyspace(keyspace).is_err());
         let end = is_dropped.then(|| Position(store.applied().0));
-        let entries = VecDeque::new();
-        let fragments = BTreeMap::new();
-        Ok(Self {
-            position,
-            entries,
-            fragments,
+        let bookmark = store.feeds().register(Index(position.0), only);
+        Ok(Self { position, end, ..Self::at(store, bookmark) })
+    }
+
+    fn at(store: Arc<Store>, bookmark: Arc<Bookmark>) -> Self {
+        Self {
+            position: Position(bookmark.read().0),
+            entries: VecDeque::new(),
+            fragments: BTreeMap::new(),
             fragments_term: 0,
             store,
-            only,
-            end,
+            only: bookmark.only(),
+            bookmark,
+            end: None,
             probe: Mutex::default(),
             types: PhantomData,
-        })
+        }
     }
 
     /// Returns the position after which the feed continues.
@@ -301,47 +308,69 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
                 self.store.check_keyspace(keyspace)?;
             }
 
-            if self.entries.is_empty() {
-                self.entries = self.read_entries(self.position)?;
-            }
-            let Some(entry) = self.entries.front() else { return Ok(None) };
-
-            let index = Index(self.position.0 + 1);
-            let entry = Entry::decode(index, entry)?;
-            let changes = match entry.header.kind {
-                EntryKind::FRAGMENT => {
-                    self.fragments_term = entry.header.term;
-                    self.fragments.insert(index, engine::decode_fragment(entry.command)?.to_vec());
-                    Vec::new()
-                }
-                EntryKind::JOIN => {
-                    let join = Join::decode(entry.command)?;
-                    let changes = self.decode(&join.entry(&entry, &self.join(&join, index)?))?;
-                    self.fragments.clear();
-                    changes
-                }
-                // A `NOOP` in the term of the fragments does not interrupt their commit.
-                EntryKind::NOOP if entry.header.term <= self.fragments_term => Vec::new(),
-                // The fragments will never be joined: their leader has given up, or a new term has
-                // begun.
-                EntryKind::DISCARD | EntryKind::NOOP => {
-                    self.fragments.clear();
-                    Vec::new()
-                }
-                _ => self.decode(&entry)?,
-            };
-
-            // The feed advances only after decoding, so that an error never skips a commit.
-            self.entries.pop_front();
-            self.position = Position(index.0);
-
-            if matches!(changes[..], [Change::DropKeyspace(_)]) {
-                self.end = Some(self.position);
-            }
+            let Some(changes) = self.pass_entry()? else { return Ok(None) };
             if !changes.is_empty() {
                 // The deadline of an earlier probe must not end a later wait for a leader.
                 *lock(&self.probe) = None;
                 return Ok(Some(Commit { position: self.position, changes }));
+            }
+        }
+    }
+
+    /// Advances by one entry and returns its changes, unless this node has no further entry.
+    fn pass_entry(&mut self) -> Result<Option<Vec<ChangeOf<K, V>>>> {
+        if self.entries.is_empty() {
+            self.read_ahead()?;
+        }
+        let Some(entry) = self.entries.front() else { return Ok(None) };
+
+        let index = Index(self.position.0 + 1);
+        let entry = Entry::decode(index, entry)?;
+        let changes = match entry.header.kind {
+            EntryKind::FRAGMENT => {
+                self.fragments_term = entry.header.term;
+                self.fragments.insert(index, engine::decode_fragment(entry.command)?.to_vec());
+                Vec::new()
+            }
+            EntryKind::JOIN => {
+                let join = Join::decode(entry.command)?;
+                let changes = self.decode(&join.entry(&entry, &self.join(&join, index)?))?;
+                self.fragments.clear();
+                changes
+            }
+            // A `NOOP` in the term of the fragments does not interrupt their commit.
+            EntryKind::NOOP if entry.header.term <= self.fragments_term => Vec::new(),
+            // The fragments will never be joined: their leader has given up, or a new term has
+            // begun.
+            EntryKind::DISCARD | EntryKind::NOOP => {
+                self.fragments.clear();
+                Vec::new()
+            }
+            _ => self.decode(&entry)?,
+        };
+
+        // The feed advances only after decoding, so that an error never skips a commit.
+        self.entries.pop_front();
+        self.position = Position(index.0);
+
+        if matches!(changes[..], [Change::DropKeyspace(_)]) {
+            self.end = Some(self.position);
+        }
+        Ok(Some(changes))
+    }
+
+    /// Fills `entries`, which is empty.
+    fn read_ahead(&mut self) -> Result<()> {
+        loop {
+            self.position = Position(self.bookmark.read().0);
+            match self.read_entries(self.position) {
+                // An erasure has skipped entries for this feed and trimmed them meanwhile.
+                Err(_) if self.bookmark.read().0 > self.position.0 => {}
+                entries => {
+                    self.entries = entries?;
+                    self.bookmark.advance(Index(self.position.0 + self.entries.len() as u64));
+                    return Ok(());
+                }
             }
         }
     }
@@ -588,6 +617,22 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
                 Err(Error::ChangesTrimmed { position: self.position, oldest })
             }
             None => Err(malformed(format!("keyspace {} was never created", keyspace.0))),
+        }
+    }
+}
+
+/// Moves the bookmark of a feed toward `last`, past the entries that have no changes for it, such as
+/// those that an erasure has logged itself. An idle feed would otherwise hold them for ever.
+pub(crate) fn skip_empty_entries(store: &Arc<Store>, bookmark: &Bookmark, last: Index) {
+    let copy = Bookmark::new(bookmark.read(), bookmark.only());
+    let mut feed: ChangeFeed = ChangeFeed::at(Arc::clone(store), copy);
+
+    // After an error the bookmark stays, so that the feed itself reports it.
+    while feed.position.0 < last.0
+        && feed.pass_entry().is_ok_and(|changes| changes.is_some_and(|all| all.is_empty()))
+    {
+        if feed.fragments.is_empty() {
+            bookmark.advance(Index(feed.position.0));
         }
     }
 }

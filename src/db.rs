@@ -13,6 +13,7 @@ use strandline_disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
 use strandline_engine as engine;
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId};
 
+use crate::changes::skip_empty_entries;
 use crate::handles::retry::{transact, transact_async};
 use crate::keys::layout::{Layout, TypeNames};
 use crate::read_only;
@@ -599,15 +600,16 @@ impl Db {
     ///
     /// # Limitations
     ///
-    /// - The call trims the WAL as far as [`retain_commits`](Options::retain_commits) allows, so a
-    ///   change feed that is further behind gets [`Error::ChangesTrimmed`].
+    /// - The call trims the WAL as far as [`retain_commits`](Options::retain_commits) and the open
+    ///   change feeds of this `Db` allow. A feed that is opened later at an older position, or that is
+    ///   in another process, can get [`Error::ChangesTrimmed`].
     /// - Deleted *keys* and the names of keyspaces can remain, so keep secrets in values.
     /// - Backups, checkpoints and other copies keep their values. So can the free blocks of the
     ///   file system and of the device, because files are removed and not overwritten.
     /// - A replica that has not been erased can pass the values on, if it leads and sends a
     ///   snapshot.
     pub fn erase_deleted(&self) -> Result<()> {
-        erase::run(self.store())
+        erase::run(self.store(), skip_empty_entries)
     }
 
     /// Returns [the store's time](Transaction::now) to that of the clock, after a clock that was

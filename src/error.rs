@@ -184,11 +184,12 @@ pub enum Holder {
         "an open snapshot, iterator, cursor or transaction reads them; drop it, and call again"
     )]
     Snapshot,
-    /// The WAL has such a value in a commit that [`retain_commits`](crate::Options::retain_commits)
-    /// keeps for the change feed.
+    /// The WAL has such a value in a segment that an open change feed has yet to read, or that
+    /// [`retain_commits`](crate::Options::retain_commits) keeps. A stored reply of a command and a
+    /// fragment of a large commit count as such a value.
     #[error(
-        "the change feed needs the commits after position {erased_through}; call again when \
-         later ones have replaced them, or lower `retain_commits`"
+        "the change feed needs the commits after position {erased_through}; read or drop the open \
+         feeds, and call again when later commits have replaced those that `retain_commits` keeps"
     )]
     ChangeFeed {
         /// The values that were deleted up to this position are erased nevertheless.

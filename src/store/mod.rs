@@ -97,6 +97,7 @@ pub(crate) struct Store {
     clock: ClockWatch,
     /// Held while deleted values are being erased.
     erasure_turn: Mutex<()>,
+    feeds: cleaning::feeds::Feeds,
     /// The last position that a local store has recovered, if it had not been closed.
     recovered: Option<Position>,
 }
@@ -162,6 +163,7 @@ impl Store {
             retries: async_channel::bounded(RETRY_THREADS_MAX),
             clock: ClockWatch::default(),
             erasure_turn: Mutex::default(),
+            feeds: cleaning::feeds::Feeds::default(),
             recovered,
         })
     }
@@ -172,6 +174,10 @@ impl Store {
 
     pub(crate) fn erasure_turn(&self) -> &Mutex<()> {
         &self.erasure_turn
+    }
+
+    pub(crate) fn feeds(&self) -> &cleaning::feeds::Feeds {
+        &self.feeds
     }
 
     pub(crate) fn losses(&self) -> &Arc<Losses> {

@@ -132,6 +132,31 @@ fn the_holder_of_a_deleted_value_is_named() {
 }
 
 #[test]
+fn an_open_feed_keeps_the_commits_that_it_has_not_read() {
+    let db = TestDisk::new(SimulatedDisk::new(1)).open("/db").unwrap();
+    let other: Keyspace = db.keyspace("other").unwrap();
+    let mut feed = db.changes(db.position()).unwrap();
+    let mut idle = other.changes(db.position()).unwrap();
+    db.put("key", secret()).unwrap();
+    feed.try_next().unwrap().unwrap();
+    db.delete("key").unwrap();
+    assert!(matches!(holder(&db), Holder::ChangeFeed { .. }));
+
+    // The flush would trim the segment that the call has sealed.
+    db.put("kept", "").and_then(|()| db.compact_range(..)).unwrap();
+    assert_eq!(std::iter::from_fn(|| feed.try_next().unwrap()).count(), 2);
+    db.erase_deleted().unwrap();
+
+    // A feed is no obstacle if it needs no deleted value, or has been dropped.
+    other.put("key", "value").unwrap();
+    db.erase_deleted().unwrap();
+    assert!(feed.try_next().unwrap().is_some() && idle.try_next().unwrap().is_some());
+    db.put("key", secret()).and_then(|()| db.delete("key")).unwrap();
+    drop(feed);
+    db.erase_deleted().unwrap();
+}
+
+#[test]
 #[ignore = "slow"]
 fn an_archiver_holds_only_the_commits_that_it_has_not_copied() {
     use strandline::backup::{self, Point, Progress, Target};
@@ -296,6 +321,24 @@ fn each_replica_is_erased_and_one_that_was_down_catches_up() {
         db.close().unwrap();
         assert_eq!(holders(&cluster.dir(id)), [] as [PathBuf; 0]);
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_idle_feed_outlives_the_entries_that_an_erasure_logs() {
+    let cluster = Cluster::new(1);
+    let db = cluster.open(1);
+    let machine = db.register(Take::open(&db).unwrap()).unwrap();
+    let mut feed = db.changes(db.position()).unwrap();
+    db.put("key", secret()).unwrap();
+    machine.execute(&"key".to_owned()).unwrap();
+    for _ in 0..2 {
+        wait_for(|| feed.try_next().unwrap());
+    }
+
+    assert_erases(&db, &cluster.dir(1));
+    db.put("later", "").unwrap();
+    wait_for(|| feed.try_next().unwrap());
 }
 
 /// Node 3 is the witness. It has no change feed, so its `retain_commits` must have no effect.

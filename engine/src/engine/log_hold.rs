@@ -40,10 +40,18 @@ pub(crate) struct LogHolds(Mutex<Holds>);
 struct Holds {
     /// A hold has been dropped if this is the only reference to it.
     all: Vec<Arc<AtomicU64>>,
+    /// The same for the holds of [`Engine::hold_log_for_feed`].
+    of_feeds: Vec<Arc<AtomicU64>>,
     /// The position of the hold that was dropped last.
     dropped: Option<u64>,
     /// Whether an erasure is trimming the WAL.
     is_erasing: bool,
+}
+
+impl Holds {
+    fn iter(&self) -> impl Iterator<Item = &Arc<AtomicU64>> {
+        self.all.iter().chain(&self.of_feeds)
+    }
 }
 
 impl LogHolds {
@@ -53,6 +61,7 @@ impl LogHolds {
         let dropped = holds.all.extract_if(.., |hold| Arc::strong_count(hold) == 1);
         let first = dropped.map(|hold| hold.load(Ordering::Acquire)).min();
         holds.dropped = first.or(holds.dropped);
+        holds.of_feeds.retain(|hold| Arc::strong_count(hold) > 1);
         holds
     }
 
@@ -76,7 +85,7 @@ impl LogHolds {
         if log.live_bytes > HELD_BYTES_MAX.min(reader_share(tree)) {
             // Only the oldest hold is released. It is released completely, because its reader has
             // no use for later entries after a gap.
-            for hold in &self.lock().all {
+            for hold in self.lock().iter() {
                 let _ = hold.compare_exchange(first, RELEASED, Ordering::AcqRel, Ordering::Acquire);
             }
             first = self.oldest();
@@ -89,7 +98,7 @@ impl LogHolds {
     }
 
     fn oldest(&self) -> u64 {
-        self.lock().all.iter().map(|hold| hold.load(Ordering::Acquire)).min().unwrap_or(RELEASED)
+        self.lock().iter().map(|hold| hold.load(Ordering::Acquire)).min().unwrap_or(RELEASED)
     }
 }
 
@@ -107,6 +116,15 @@ impl Engine {
     pub fn hold_log(&self, first: Index) -> LogHold {
         let hold = Arc::new(AtomicU64::new(first.0));
         self.inner.background.holds.lock().all.push(Arc::clone(&hold));
+        LogHold(hold)
+    }
+
+    /// Like [`hold_log`](Engine::hold_log), for a reader that does not return after a restart, and
+    /// does not need ingested data to pass through the WAL. [`is_log_held`](Engine::is_log_held)
+    /// does not count it.
+    pub fn hold_log_for_feed(&self, first: Index) -> LogHold {
+        let hold = Arc::new(AtomicU64::new(first.0));
+        self.inner.background.holds.lock().of_feeds.push(Arc::clone(&hold));
         LogHold(hold)
     }
 

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | table, value file | rewritten; the old file is removed unless a reader holds it |
 //! | WAL segment, also a free or recycled one | removed |
-//! | WAL segment that is retained, or that a backup needs | searched for deleted values, and rewritten without its stale tail |
+//! | WAL segment that is retained, or that a backup or an open change feed needs | searched for deleted values, and rewritten without its stale tail |
 //! | journal | removed, once the WAL is synced |
 //! | file of a snapshot transfer | removed by the replica |
 //! | file of an unfinished ingestion | reported |
@@ -18,13 +18,14 @@
 //! program calls it again.
 
 use std::path::{Path, PathBuf};
-use std::sync::{MutexGuard, TryLockError};
+use std::sync::{Arc, MutexGuard, TryLockError};
 use std::time::Duration;
 
 use strandline_disk::{Disk, canary};
 use strandline_engine as engine;
 use strandline_engine::{Entry, EntryKind, Erasure, GroupId, Index, OpKind, TableHolder};
 
+use super::feeds::SkipEmpty;
 use super::sweep::expiring_keyspaces;
 use super::{abandoned, purge};
 use crate::store::Store;
@@ -39,19 +40,22 @@ const PAUSE: Duration = Duration::from_millis(10);
 
 /// One call of `erase_deleted`.
 struct Call<'a> {
-    store: &'a Store,
+    store: &'a Arc<Store>,
+    skip_empty: SkipEmpty,
     writer: &'a Writer,
     engine: &'a engine::Engine,
 }
 
-pub(crate) fn run(store: &Store) -> Result<()> {
+pub(crate) fn run(store: &Arc<Store>, skip_empty: SkipEmpty) -> Result<()> {
     let writer = store.writer()?;
     writer.log().check_writable()?;
     writer.machine().check_outside_command()?;
 
-    let call = Call { store, writer: &writer, engine: writer.engine() };
+    let call = Call { store, skip_empty, writer: &writer, engine: writer.engine() };
     let _turn = call.take_turn()?;
+    store.feeds().hold(call.engine);
     let erased = call.erase();
+    store.feeds().release_at(Index(call.engine.log().last().0));
     // Closing makes the steps fail in many ways.
     erased.or_else(|error| store.lifecycle().check().and(Err(error)))
 }
@@ -162,6 +166,7 @@ impl<'a> Call<'a> {
         let end = Index(log.old_ends().last().map_or(0, |end| end.0));
         // A witness serves no change feed.
         let goal = if self.is_witness() { end } else { end.min(erasure.last_unretained()) };
+        let goal = self.wait_for_feeds(erasure, goal)?;
         let trimmed = self.wait_for(|| {
             erasure.trim_log(goal);
             Ok((!is_trimmed_through(goal)).then_some(Error::NotErased(Holder::Backup)))
@@ -185,6 +190,30 @@ impl<'a> Call<'a> {
         let is_clean = !(has_deleted && holder == Holder::Backup) && log.rewrite_kept()?;
         self.wait_for(|| Ok((!log.remove_trimmed()?).then_some(Error::NotErased(Holder::Backup))))?;
         Ok((has_deleted || !is_clean).then_some(holder))
+    }
+
+    /// Waits for the open change feeds to read the old segments that end by `goal`. Returns the last
+    /// entry up to `goal` that none of them needs.
+    fn wait_for_feeds(&self, erasure: &Erasure<'_>, goal: Index) -> Result<Index> {
+        let mut unneeded = goal;
+        let waited = self.wait_for(|| {
+            let feeds = self.store.feeds().hold(self.engine);
+            for bookmark in &feeds {
+                (self.skip_empty)(self.store, bookmark, goal);
+            }
+            unneeded = feeds.iter().map(|bookmark| bookmark.read()).fold(goal, Index::min);
+
+            let ends = erasure.log().old_ends();
+            let is_behind = ends.iter().any(|end| unneeded.0 < end.0 && end.0 <= goal.0);
+            Ok(is_behind.then_some(Error::NotErased(Holder::ChangeFeed {
+                erased_through: Position::START,
+            })))
+        });
+
+        match waited {
+            Ok(()) | Err(Error::NotErased(_)) => Ok(unneeded),
+            Err(error) => Err(error),
+        }
     }
 
     fn log_has_deleted_value(&self, last: Index) -> Result<bool> {

@@ -9,12 +9,14 @@
 //! | [`orphans`] | removes the rows that deleted keys have left in the index of deadlines |
 //! | [`abandoned`] | drops the temporary keyspaces of interrupted ingestions and copies |
 //!
-//! On request, [`erase`] also removes the bytes of deleted values from all files.
+//! On request, [`erase`] also removes the bytes of deleted values from all files, as far as
+//! the open change [`feeds`] allow.
 //!
 //! `keys::layout` describes the data rows and index rows of an expiring keyspace.
 
 pub(crate) mod abandoned;
 pub(crate) mod erase;
+pub(crate) mod feeds;
 pub(crate) mod orphans;
 pub(crate) mod purge;
 pub(crate) mod sweep;
