@@ -309,17 +309,25 @@ impl Journal {
             return Err(Error::Closed);
         }
 
-        // If a file cannot be removed, its pair cannot create it again, and writes wait for a sync.
-        for pair in &mut pairs {
-            let is_durable = pair.halves.iter().all(|half| half.highest <= engine.durable());
-            assert!(
-                is_durable,
-                "the journal is removed only once its entries are durable in the WAL"
-            );
-            **pair = FilePair::default();
-        }
+        let mut halves = pairs.iter().flat_map(|pair| &pair.halves);
+        assert!(
+            halves.all(|half| half.highest <= engine.durable()),
+            "the journal is removed only once its entries are durable in the WAL"
+        );
+
+        // A half could not create its file again, so it keeps one that remains. But a removal that
+        // fails may have had its effect, and records in a removed file would be lost.
         for path in paths(&*self.disk, &self.dir)? {
-            self.disk.remove(&path)?;
+            let removed = self.disk.remove(&path);
+            let remains = removed.is_err() && self.disk.exists(&path).unwrap_or(false);
+            let number = (0..2 * PAIRS).find(|number| self.path(number / 2, number % 2) == path);
+            if let Some(number) = number.filter(|_| !remains) {
+                pairs[number / 2].halves[number % 2] = Half::default();
+            }
+            removed?;
+        }
+        for pair in &mut pairs {
+            **pair = FilePair::default();
         }
         drop(pairs);
         Ok(self.disk.sync_dir(&self.dir)?)
@@ -849,6 +857,26 @@ mod tests {
         disk.kill();
         drop((writer, db));
         assert_eq!(open(&disk).iter().count(), 2);
+    }
+
+    #[test]
+    fn the_journal_keeps_working_after_a_failed_erasure() {
+        for seed in 0..20 {
+            let disk = SimulatedDisk::new(seed);
+            let db = open(&disk);
+            db.put("before", "").and_then(|()| db.sync()).unwrap();
+            let writer = db.store().writer().unwrap().into_owned();
+            let crate::store::log::Log::Local(journal) = writer.log() else { unreachable!() };
+
+            disk.fail_at(disk.operations() + 1 + seed % 2, Fault::Eio);
+            journal.erase(writer.engine()).unwrap_err();
+            db.put("after", "").unwrap();
+            assert!(writer.engine().durable() < writer.engine().applied(), "seed {seed}");
+
+            disk.kill();
+            drop((writer, db));
+            assert_eq!(open(&disk).iter().count(), 2, "seed {seed}");
+        }
     }
 
     #[test]
