@@ -570,10 +570,10 @@ impl Db {
     /// Removes from this node's files every value that was deleted, overwritten or expired before
     /// the call, in any keyspace. That includes range deletions and dropped keyspaces.
     ///
-    /// Once the call has returned `Ok`, no crash brings such a value back. After an error or a
-    /// crash during the call, the store is intact, and you call it again. Reads and writes continue
-    /// meanwhile. The call rewrites all tables, like `compact_range(..)` in every keyspace, so
-    /// erase many deletions at once.
+    /// Once the call has returned `Ok`, no crash brings such a value back. After an error or a crash
+    /// during the call, the store is intact, and you call it again. Reads and writes continue
+    /// meanwhile. The call rewrites all tables, like `compact_range(..)` in every keyspace, so erase
+    /// many deletions at once. It keeps to [`compaction_rate`](Options::compaction_rate).
     ///
     /// ```
     /// # let db = strandline::Db::temporary()?;
@@ -595,7 +595,7 @@ impl Db {
     ///   a snapshot or the change feed. The call first waits up to 5 seconds for each holder.
     /// - [`Error::DiskFull`] if there is no room for a few WAL segments and tables.
     /// - [`Error::Closed`] if the store is closed meanwhile.
-    /// - [`Error::Cancelled`] if manual compactions are cancelled while it rewrites the tables.
+    /// - [`Error::Cancelled`] after [`cancel_manual_compactions`](Db::cancel_manual_compactions).
     /// - Otherwise as for a write to a [`Keyspace`](Keyspace#errors).
     ///
     /// # Limitations
@@ -699,8 +699,9 @@ impl Db {
         Ok(Position(index.0))
     }
 
-    /// Cancels the calls of [`compact_range`](Keyspace::compact_range) that are in progress on this
-    /// node, in all keyspaces. It does not wait for them.
+    /// Cancels the calls of [`compact_range`](Keyspace::compact_range), in all keyspaces, and of
+    /// [`erase_deleted`](Db::erase_deleted) that are in progress on this node. It does not wait for
+    /// them. An erasure that has rewritten the tables ends early only if it has to wait.
     ///
     /// Each fails with [`Error::Cancelled`] once its current step has ended, which is at most a
     /// flush of the memtables. The space that it has freed so far stays free. Automatic compaction

@@ -181,7 +181,8 @@ impl Error {
 pub enum Holder {
     /// A snapshot, iterator, cursor or transaction reads tables that the call has replaced.
     #[error(
-        "an open snapshot, iterator, cursor or transaction reads them; drop it, and call again"
+        "an open snapshot, iterator, cursor or transaction reads them; drop it, and call again \
+         while no long reader starts"
     )]
     Snapshot,
     /// The WAL has such a value in a segment that an open change feed has yet to read, or that

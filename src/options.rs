@@ -112,7 +112,8 @@ impl Options {
     ///
     /// The bytes are those of the keys and values that compaction reads, before compression, plus
     /// 32 for each key. It writes no more than it reads. Each store, and each replica, has a limit
-    /// of its own. It includes [`compact_range`](crate::Keyspace::compact_range), but not flushes.
+    /// of its own. It includes [`compact_range`](crate::Keyspace::compact_range) and
+    /// [`erase_deleted`](crate::Db::erase_deleted), but not flushes.
     ///
     /// **The limit gives way** while so much compaction is pending that the store
     /// [slows writers down](crate::ThrottleCause), or would do so if no table were corrupt. It also

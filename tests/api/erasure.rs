@@ -189,6 +189,22 @@ fn an_archiver_holds_only_the_commits_that_it_has_not_copied() {
 }
 
 #[test]
+fn an_erasure_that_waits_for_a_holder_can_be_cancelled() {
+    let (dir, db) = open();
+    db.put("key", "value").and_then(|()| db.compact_range(..)).unwrap();
+    let _iter = db.iter();
+    db.put("other", secret()).and_then(|()| db.delete_range(..)).unwrap();
+
+    std::thread::scope(|scope| {
+        let erasing = scope.spawn(|| db.erase_deleted());
+        // The WAL is erased after the tables have been rewritten.
+        wait_for(|| holders(&strandline_engine::log_dir(dir.path())).is_empty().then_some(()));
+        db.cancel_manual_compactions().unwrap();
+        assert!(matches!(erasing.join().unwrap(), Err(Error::Cancelled)));
+    });
+}
+
+#[test]
 fn a_full_disk_is_reported_and_the_store_keeps_working() {
     let disk = SimulatedDisk::new(1);
     let db = TestDisk::new(disk.clone()).open("/db").unwrap();

@@ -26,7 +26,7 @@ use crate::manifest::{LEVELS, table_of_name};
 use crate::table::{Table, TableId};
 use crate::tree::lsm::LIST_LOCK;
 use crate::types::key::FullRange;
-use crate::{Commit, Engine, Index, Result, Tree, Worked};
+use crate::{CancelToken, Commit, Engine, Index, Result, Tree, Worked};
 
 /// An erasure in progress. See [`Engine::begin_erasure`].
 #[derive(Debug)]
@@ -86,11 +86,11 @@ impl<'a> Erasure<'a> {
     ///
     /// # Errors
     ///
-    /// The same as [`Engine::compact_range`].
-    pub fn rewrite_tables(&mut self) -> Result<()> {
+    /// The same as [`Engine::compact_range_until`].
+    pub fn rewrite_tables(&mut self, cancel: &CancelToken) -> Result<()> {
         let engine = self.engine;
         let tree = &engine.inner.tree;
-        let cancel = engine.cancel_token();
+        cancel.check()?;
         engine.flush()?;
         engine.confirm()?;
         let flushed = tree.flushed();

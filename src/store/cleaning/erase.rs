@@ -44,6 +44,7 @@ struct Call<'a> {
     skip_empty: SkipEmpty,
     writer: &'a Writer,
     engine: &'a engine::Engine,
+    cancel: engine::CancelToken,
 }
 
 pub(crate) fn run(store: &Arc<Store>, skip_empty: SkipEmpty) -> Result<()> {
@@ -51,7 +52,8 @@ pub(crate) fn run(store: &Arc<Store>, skip_empty: SkipEmpty) -> Result<()> {
     writer.log().check_writable()?;
     writer.machine().check_outside_command()?;
 
-    let call = Call { store, skip_empty, writer: &writer, engine: writer.engine() };
+    let engine = writer.engine();
+    let call = Call { store, skip_empty, writer: &writer, engine, cancel: engine.cancel_token() };
     let _turn = call.take_turn()?;
     store.feeds().hold(call.engine);
     let erased = call.erase();
@@ -70,6 +72,7 @@ impl<'a> Call<'a> {
                 Err(TryLockError::WouldBlock) => waiting::sleep(PAUSE),
             }
             self.store.lifecycle().check()?;
+            self.cancel.check()?;
         }
     }
 
@@ -90,7 +93,7 @@ impl<'a> Call<'a> {
 
         // The tables come first. A replica that is behind has time to catch up meanwhile, and
         // otherwise gets a snapshot of clean tables.
-        erasure.rewrite_tables()?;
+        erasure.rewrite_tables(&self.cancel)?;
         if let Log::Local(journal) = self.writer.log() {
             journal.erase(self.engine)?;
         }
@@ -117,6 +120,7 @@ impl<'a> Call<'a> {
             }
             waiting::sleep(PAUSE);
             self.store.lifecycle().check()?;
+            self.cancel.check()?;
         }
         Ok(())
     }
