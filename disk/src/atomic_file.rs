@@ -5,17 +5,19 @@
 //! The directory is synced *after* the rename, because otherwise a power cut could undo a
 //! replacement that was reported as done.
 //!
-//! **A reader must sync the directory before relying on the file.** If a process was killed between
-//! the rename and the sync, the new name exists only in the cache, and a power cut would bring the
-//! old contents back.
+//! **A reader must [flush the name](crate::flush_name) and sync the directory before relying on the
+//! file.** If a process was killed between the rename and the sync, the new name exists only in the
+//! cache, and a power cut would bring the old contents back.
 //!
 //! An error may leave the temporary file behind, and the next replacement removes it. The caller
-//! must not run two replacements of one file concurrently.
+//! must not run two replacements of one file concurrently. It must also close the old file first,
+//! because Windows may refuse to replace an open file.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use super::real::directory::parent_of;
+use super::windows_names::{finish_removals, flush_any_name, remove_name};
 use super::{Disk, OpenMode};
 use crate::{Result, canary};
 
@@ -30,7 +32,7 @@ pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";
 pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
     let temporary = temporary_of(path);
     // A crash or an error may have left the temporary file, and `Create` fails if it exists.
-    remove_if_present(disk, &temporary)?;
+    if_present(disk.remove(&temporary))?;
     let file = disk.open(&temporary, OpenMode::Create)?;
     file.write_at(bytes, 0)?;
     // Without this sync, a power cut could keep the rename and lose the contents.
@@ -53,6 +55,7 @@ pub fn replace_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
 pub fn rename_durably(disk: &dyn Disk, from: &Path, to: &Path) -> Result<()> {
     assert_eq!(parent_of(from), parent_of(to), "only one directory is synced");
     disk.rename(from, to)?;
+    flush_any_name(disk, to)?;
     disk.sync_dir(parent_of(to))
 }
 
@@ -64,12 +67,14 @@ pub fn rename_durably(disk: &dyn Disk, from: &Path, to: &Path) -> Result<()> {
 pub fn remove_durably(disk: &dyn Disk, path: &Path) -> Result<()> {
     // Sync even if the file is already missing. A killed process may have removed it without
     // syncing the directory, and a power cut would then bring it back.
-    remove_if_present(disk, path)?;
-    disk.sync_dir(parent_of(path))
+    let dir = parent_of(path);
+    if_present(remove_name(disk, path, dir))?;
+    finish_removals(disk, dir)?;
+    disk.sync_dir(dir)
 }
 
-fn remove_if_present(disk: &dyn Disk, path: &Path) -> Result<()> {
-    match disk.remove(path) {
+fn if_present(removed: Result<()>) -> Result<()> {
+    match removed {
         Err(error) if error.is_not_found() => Ok(()),
         other => other,
     }

@@ -280,6 +280,15 @@ impl Error {
             })
     }
 
+    /// Whether a rename or a removal was refused because a file is open, as on Windows. Nothing has
+    /// changed, and a later attempt may succeed.
+    pub fn is_in_use(&self) -> bool {
+        let Error::Io { operation: "rename" | "remove", source, .. } = self else { return false };
+        // These are `ERROR_ACCESS_DENIED` and `ERROR_SHARING_VIOLATION`.
+        source.kind() == io::ErrorKind::ResourceBusy
+            || cfg!(windows) && matches!(source.raw_os_error(), Some(5 | 32))
+    }
+
     /// Whether a file or directory does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)

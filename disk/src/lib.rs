@@ -18,6 +18,9 @@
 //! | creating a file, [`Disk::rename`], [`Disk::remove`], [`Disk::link`] | may undo it, independently of other changes |
 //! | [`Disk::sync_dir`] | keeps every earlier change to that directory |
 //!
+//! With [the rules of Windows](Disk::has_windows_rules), `sync_dir` alone may keep nothing. Call
+//! [`flush_name`] before it, and remove files with [`remove_name`].
+//!
 //! A *durable write* is a write and its sync in one operation, like a write with `O_DSYNC`. The
 //! write-ahead log (the *log*) is written this way.
 //!
@@ -75,6 +78,7 @@ pub mod reserve;
 pub mod simulated;
 #[doc(hidden)]
 pub mod sync;
+mod windows_names;
 
 pub use atomic_file::{remove_durably, rename_durably, replace_file};
 pub use budget::{IoBudget, Pacer};
@@ -95,6 +99,7 @@ pub use real::probe::{
 };
 pub use real::sync_method::WriterThreads;
 pub use simulated::SimulatedDisk;
+pub use windows_names::{finish_removals, flush_name, flush_names, is_tombstone, remove_name};
 
 /// The mode in which a file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -183,6 +188,11 @@ pub trait Disk: Send + Sync + fmt::Debug {
     }
     /// Returns the sync method, alignment and queue depth of this disk.
     fn profile(&self) -> Profile;
+    /// Returns whether the caller must allow for the rules of Windows, which the
+    /// [simulated disk](simulated#the-rules-of-windows) lists.
+    fn has_windows_rules(&self) -> bool {
+        false
+    }
     /// Returns the number of threads worth using for parallel reads. It is 1 on a disk where the
     /// order of reads must be deterministic.
     fn readers_max(&self) -> usize {

@@ -633,6 +633,10 @@ impl Disk for ReservedDisk {
         self.inner.profile()
     }
 
+    fn has_windows_rules(&self) -> bool {
+        self.inner.has_windows_rules()
+    }
+
     fn readers_max(&self) -> usize {
         self.inner.readers_max()
     }

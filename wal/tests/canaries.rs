@@ -50,9 +50,13 @@ fn skip_unneeded(_: u64, _: Family) {
     scenarios::skip_unneeded(End::Closed);
 }
 
+fn repair_with_windows_rules(seed: u64, _: Family) {
+    scenarios::repair_with_windows_rules(seed);
+}
+
 /// Each entry has a canary, its budget of seeds, the checker that must detect it, and a fragment of
 /// the expected message.
-const CANARIES: [(&str, u64, Checker, &str); 15] = [
+const CANARIES: [(&str, u64, Checker, &str); 16] = [
     ("wal/no-directory-sync-after-create", 50, simulation, ""),
     ("wal/corruption-taken-for-torn-tail", 200, flipped_bit, "no error was reported"),
     ("wal/sync-error-ignored", 50, simulation, ""),
@@ -68,6 +72,7 @@ const CANARIES: [(&str, u64, Checker, &str); 15] = [
     ("wal/follower-ignores-watermark", 1, follow_lost_end, "no error was reported"),
     ("wal/follower-searches-only-nearby", 1, follow_lost_header, "no error was reported"),
     ("wal/needed-records-skipped", 1, skip_unneeded, "a needed record was skipped"),
+    ("wal/replaced-segment-not-restored", 1, repair_with_windows_rules, "no such file"),
 ];
 
 /// Runs a checker on its own thread, so that a hang can be detected. Returns the message of its

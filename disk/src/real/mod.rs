@@ -224,6 +224,10 @@ impl Disk for RealDisk {
         Profile { sync_method, alignment, depth_max: sync_method::depth_max(sync_method) }
     }
 
+    fn has_windows_rules(&self) -> bool {
+        cfg!(windows)
+    }
+
     fn readers_max(&self) -> usize {
         READERS_MAX
     }

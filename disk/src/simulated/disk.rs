@@ -59,6 +59,7 @@ impl SimulatedDisk {
 /// Opens or creates a file and increments its user count. Returns the file and the current
 /// generation.
 fn open_file(state: &mut DiskState, path: &Path, is_new: bool) -> io::Result<(FileId, u64)> {
+    state.check_not_doomed(path)?;
     let file = if is_new { create_file(state, path)? } else { state.names.file(path)? };
     state.content(file).users += 1;
     Ok((file, state.generation))
@@ -75,6 +76,7 @@ fn create_file(state: &mut DiskState, path: &Path) -> io::Result<FileId> {
 
 /// Takes a lock, or returns `None` if it is already held.
 fn lock_file(state: &mut DiskState, path: &Path) -> io::Result<Option<(FileId, u64)>> {
+    state.check_not_doomed(path)?;
     let file = match state.names.file(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => create_file(state, path)?,
         found => found?,
@@ -102,7 +104,7 @@ impl Disk for SimulatedDisk {
             }
             return Err(state.fail(fault, call));
         }
-        let durably = !state.lying;
+        let durably = !state.lying && !state.has_windows_rules;
         state.names.create_directories(dir, durably).map_err(|error| call.error(error))
     }
 
@@ -127,6 +129,7 @@ impl Disk for SimulatedDisk {
         self.operate(Operation::Rename, from, |state| {
             // Include the new name in the event hash, as well as the old one.
             state.record_event(&to.to_string_lossy(), 0);
+            state.check_rename(from, to)?;
             let replaced = state.names.file(to).ok();
             state.names.rename(from, to)?;
             if let Some(file) = replaced {
@@ -137,11 +140,7 @@ impl Disk for SimulatedDisk {
     }
 
     fn remove(&self, path: &Path) -> Result<()> {
-        self.operate(Operation::Remove, path, |state| {
-            let file = state.names.remove(path)?;
-            state.collect(file);
-            Ok(())
-        })
+        self.operate(Operation::Remove, path, |state| state.remove(path))
     }
 
     fn link(&self, from: &Path, to: &Path) -> Result<()> {
@@ -151,6 +150,7 @@ impl Disk for SimulatedDisk {
                 // Linux reports this with `EPERM`.
                 return Err(io::ErrorKind::PermissionDenied.into());
             }
+            state.check_not_doomed(from)?;
             state.names.link(from, to)
         })
     }
@@ -167,7 +167,7 @@ impl Disk for SimulatedDisk {
             return Err(state.fail(fault, call));
         }
         let directory = state.names.directory(dir).map_err(|error| call.error(error))?;
-        if !state.lying {
+        if !state.lying && !state.has_windows_rules {
             state.names.sync(directory);
             state.collect_all();
         }
@@ -186,6 +186,10 @@ impl Disk for SimulatedDisk {
             .check_alive(self.generation)
             .map_err(|error| io_error("open queue", Path::new("/"), 0, error))?;
         Ok(Box::new(SimulatedQueue::new(&self.state)))
+    }
+
+    fn has_windows_rules(&self) -> bool {
+        lock_state(&self.state).has_windows_rules
     }
 
     fn slow_operations(&self) -> u64 {

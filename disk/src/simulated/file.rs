@@ -10,7 +10,6 @@ use std::ops::Range;
 use std::panic::Location;
 use std::path::PathBuf;
 
-use super::content::Content;
 use super::fault::{self, Operation};
 use super::names::FileId;
 use super::state::{Call, DiskState, Shared, announce_sync, bounded, lock_state, to_u64};
@@ -40,6 +39,10 @@ impl SimulatedFile {
         matches!(self.mode, OpenMode::Log | OpenMode::CreateLog)
     }
 
+    fn is_read_only(&self) -> bool {
+        matches!(self.mode, OpenMode::Read | OpenMode::Immutable)
+    }
+
     /// Rejects a write of `len` bytes that a real disk would reject. Returns its offset.
     pub(super) fn check_write(
         &self,
@@ -47,9 +50,10 @@ impl SimulatedFile {
         offset: u64,
         len: usize,
     ) -> io::Result<usize> {
-        if matches!(self.mode, OpenMode::Read | OpenMode::Immutable) {
+        if self.is_read_only() {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
+        state.check_not_locked(self.file)?;
 
         let alignment = if self.is_log() { state.alignment } else { 1 };
         if !offset.is_multiple_of(to_u64(alignment)) || !len.is_multiple_of(alignment) {
@@ -60,14 +64,17 @@ impl SimulatedFile {
     }
 
     /// Performs an operation that fails like a sync. `effect` is what it does if it succeeds.
-    fn sync_with(&self, effect: fn(&mut Content)) -> Result<()> {
+    fn sync_with(&self, effect: impl FnOnce(&mut DiskState)) -> Result<()> {
         let call = self.call(Operation::Sync, 0);
         let state = &mut *lock_state(&self.state);
         let fault = state.begin(call, &[])?;
+        if state.has_windows_rules && self.is_read_only() && fault.is_none() {
+            return Err(call.error(io::ErrorKind::PermissionDenied.into()));
+        }
 
         let content = state.files.get_mut(&self.file).expect("an open file has content");
         match fault {
-            None if !state.lying => effect(content),
+            None if !state.lying => effect(state),
             Some(fault) if !fault.is_crash() => {
                 content.sync_failed(&state.survival, &mut state.random)
             }
@@ -85,6 +92,7 @@ impl File for SimulatedFile {
         if let Some(fault) = state.begin(call, &[])? {
             return Err(state.fail(fault, call));
         }
+        state.check_not_locked(self.file).map_err(|error| call.error(error))?;
 
         // An offset that is too large for any file is simply past the end of this one.
         let Ok(start) = usize::try_from(offset) else { return Ok(0) };
@@ -118,7 +126,12 @@ impl File for SimulatedFile {
             return Ok(());
         }
         announce_sync(&self.state, Some(self.generation), Some(Location::caller()));
-        self.sync_with(Content::sync)
+        self.sync_with(|state| {
+            state.files.get_mut(&self.file).expect("an open file has content").sync();
+            if state.has_windows_rules {
+                state.names.sync_path(&self.path, self.file);
+            }
+        })
     }
 
     fn len(&self) -> Result<u64> {

@@ -49,6 +49,22 @@
 //! disk after its process has crashed, for example in a `drop`, give it a
 //! [`mount`](SimulatedDisk::mount), which stops working too.
 //!
+//! # The rules of Windows
+//!
+//! [`set_windows_rules`](SimulatedDisk::set_windows_rules) changes the model. Where NTFS, older
+//! file systems and Wine differ, it takes the stricter rule:
+//!
+//! | Operation | Rule |
+//! |---|---|
+//! | Sync or create a directory | Nothing becomes durable. |
+//! | [`sync`](super::File::sync) a file | The path by which it was opened becomes durable, if that still leads to it. No other name does, and no removal of another name. |
+//! | Remove an open file | The name stays until the file is closed under all its names. It cannot be opened, created, renamed or removed meanwhile. |
+//! | Rename over an open file, or over a directory | Refused. |
+//! | Rename a directory that has an open file | Refused. |
+//! | Read or write a locked file | Refused. |
+//! | Sync a file that is open only for reading | Refused. |
+//! | Any rename or removal | Refused while a virus scanner [holds the file](SimulatedDisk::hold_files_from). |
+//!
 //! # Where the model is harsher than a real disk
 //!
 //! - Two writes to one sector survive independently, although a page cache would write them
@@ -103,6 +119,7 @@ mod names;
 mod pages;
 mod queue;
 mod state;
+mod windows;
 
 #[cfg(test)]
 mod tests;
@@ -174,6 +191,7 @@ impl SimulatedDisk {
         state.watcher = None;
         state.plan.clear();
         state.failure_burst = FailureBurst::default();
+        state.sharing_violations = FailureBurst::default();
         state.fills_at = None;
         state.collect_all();
         Arc::new(SimulatedDisk { state: Arc::new(Mutex::new(state)), generation: None })
@@ -235,6 +253,13 @@ impl SimulatedDisk {
         lock_state(&self.state).failure_burst = FailureBurst { from: operation, count };
     }
 
+    /// With the rules of Windows, makes `count` consecutive renames and removals fail with a
+    /// sharing violation, starting at the operation with this number. Each stands for one that
+    /// lasts longer than a real disk waits.
+    pub fn hold_files_from(&self, operation: u64, count: u64) {
+        lock_state(&self.state).sharing_violations = FailureBurst { from: operation, count };
+    }
+
     /// Lowers the [capacity](SimulatedDisk::set_capacity) to the used space at the operation with
     /// this number, as if another program had filled the disk. The clock then advances by 100 ms,
     /// after which a store measures the free space again.
@@ -247,6 +272,7 @@ impl SimulatedDisk {
         let mut state = lock_state(&self.state);
         state.plan.clear();
         state.failure_burst = FailureBurst::default();
+        state.sharing_violations = FailureBurst::default();
         state.fills_at = None;
     }
 
@@ -354,6 +380,12 @@ impl SimulatedDisk {
     /// Returns whether the file system has hard links.
     pub fn has_hard_links(&self) -> bool {
         lock_state(&self.state).has_hard_links
+    }
+
+    /// Sets whether the disk has [the rules of Windows](self#the-rules-of-windows). By default it
+    /// has those of Linux.
+    pub fn set_windows_rules(&self, has_windows_rules: bool) {
+        lock_state(&self.state).has_windows_rules = has_windows_rules;
     }
 
     /// Sets the required alignment of durable writes in bytes. The default is 4096.

@@ -87,6 +87,8 @@ pub(super) struct Names {
     /// The changes that are in `visible` but not in `durable`, oldest first, each with the
     /// number of the operation that made it.
     unsynced: Vec<(u64, Change)>,
+    /// The names that go when their file is closed, by the rules of Windows.
+    doomed: Vec<(Entry, FileId)>,
     /// The number of the current operation.
     pub(super) operation: u64,
     /// The number of directories ever created.
@@ -192,12 +194,36 @@ impl Names {
         Ok(file)
     }
 
+    /// Keeps a name until [`remove_doomed`](Self::remove_doomed) is called for its file.
+    pub(super) fn doom(&mut self, path: &Path) -> io::Result<()> {
+        self.doomed.push((entry(&self.visible, path)?, self.file(path)?));
+        Ok(())
+    }
+
+    pub(super) fn is_doomed(&self, path: &Path) -> bool {
+        self.doomed.iter().any(|(at, _)| entry(&self.visible, path).is_ok_and(|own| own == *at))
+    }
+
+    /// Unlinks the doomed names of the files that have been closed.
+    pub(super) fn remove_doomed(&mut self, is_closed: impl Fn(FileId) -> bool) {
+        let closed: Vec<_> = self.doomed.extract_if(.., |(_, file)| is_closed(*file)).collect();
+        for (at, file) in closed {
+            self.change(Change {
+                node: Node::File(file),
+                from: Some(at),
+                to: None,
+                is_link: false,
+            });
+        }
+    }
+
     /// Unlinks a file in both the visible and the durable tree.
     pub(super) fn lose(&mut self, path: &Path) -> io::Result<FileId> {
         let file = self.file(path)?;
         let at = entry(&self.visible, path)?;
         // Apply earlier changes to this entry first, so that none of them can restore it.
         self.make_durable(|entry| *entry == at);
+        self.doomed.retain(|(doomed, _)| *doomed != at);
         self.visible.remove(&at);
         self.durable.remove(&at);
         Ok(file)
@@ -218,6 +244,19 @@ impl Names {
     /// Makes the changes in one directory durable.
     pub(super) fn sync(&mut self, directory: DirectoryId) {
         self.make_durable(|(parent, _)| *parent == directory);
+    }
+
+    /// Makes every name along `path` durable, if that path still leads to `file`.
+    pub(super) fn sync_path(&mut self, path: &Path, file: FileId) {
+        if self.file(path).ok() != Some(file) {
+            return;
+        }
+        let along: Vec<Entry> =
+            path.ancestors().filter_map(|path| entry(&self.visible, path).ok()).collect();
+        let is_chosen = |change: &Change| change.to.as_ref().is_some_and(|to| along.contains(to));
+        if self.unsynced.iter().any(|(_, change)| is_chosen(change)) {
+            self.make_changes_durable(is_chosen);
+        }
     }
 
     /// Applies each unsynced change with probability `per_mille`, in order, and discards the rest.
@@ -269,8 +308,13 @@ impl Names {
 
     /// Returns all visible files with their absolute paths, sorted.
     pub(super) fn files(&self) -> Vec<(PathBuf, FileId)> {
+        self.files_below(ROOT)
+    }
+
+    /// Like [`files`](Self::files), as if `top` were the root.
+    pub(super) fn files_below(&self, top: DirectoryId) -> Vec<(PathBuf, FileId)> {
         let mut files = Vec::new();
-        let mut open = vec![(PathBuf::from("/"), ROOT)];
+        let mut open = vec![(PathBuf::from("/"), top)];
         while let Some((path, directory)) = open.pop() {
             for (name, node) in children(&self.visible, directory) {
                 match node {
@@ -289,16 +333,21 @@ impl Names {
         self.unsynced.push((self.operation, change));
     }
 
-    /// Makes the changes to the chosen entries durable, together with the earlier changes that they
-    /// depend on. For example, a rename can only be durable if the creation of its file is.
+    /// Makes the changes to the chosen entries durable.
     fn make_durable(&mut self, chosen: impl Fn(&Entry) -> bool) {
+        self.make_changes_durable(|change| change.entries().any(&chosen));
+    }
+
+    /// Makes the chosen changes durable, together with the earlier changes that they depend on. For
+    /// example, a rename can only be durable if the creation of its file is.
+    fn make_changes_durable(&mut self, chosen: impl Fn(&Change) -> bool) {
         // Walk from the newest change to the oldest. `carried` marks the changes that become
         // durable, and `needed` collects their entries, so that earlier changes to those are marked
         // too.
         let mut needed: BTreeSet<Entry> = BTreeSet::new();
         let mut carried = vec![false; self.unsynced.len()];
         for ((_, change), carried) in self.unsynced.iter().zip(&mut carried).rev() {
-            *carried = change.entries().any(|at| chosen(at) || needed.contains(at));
+            *carried = chosen(change) || change.entries().any(|at| needed.contains(at));
             if *carried {
                 needed.extend(change.entries().cloned());
             }

@@ -78,7 +78,7 @@ impl Call<'_> {
     }
 }
 
-/// Consecutive durable writes and syncs that are planned to fail.
+/// Consecutive operations of one kind that are planned to fail.
 #[derive(Clone, Copy, Default)]
 pub(super) struct FailureBurst {
     /// The number of the first operation that may fail.
@@ -114,7 +114,11 @@ pub(super) struct DiskState {
     pub(super) down: Option<Fault>,
     /// Planned faults by operation number.
     pub(super) plan: BTreeMap<u64, Fault>,
+    /// Planned failures of durable writes and syncs.
     pub(super) failure_burst: FailureBurst,
+    /// Planned failures of renames and removals.
+    pub(super) sharing_violations: FailureBurst,
+    pub(super) has_windows_rules: bool,
     /// The operation at which all free space is lost.
     pub(super) fills_at: Option<u64>,
     /// The files that are locked.
@@ -169,6 +173,8 @@ impl DiskState {
             down: None,
             plan: BTreeMap::new(),
             failure_burst: FailureBurst::default(),
+            sharing_violations: FailureBurst::default(),
+            has_windows_rules: false,
             fills_at: None,
             locks: BTreeSet::new(),
             queues: Vec::new(),
@@ -286,6 +292,7 @@ impl DiskState {
         for content in self.files.values_mut() {
             content.users = 0;
         }
+        self.names.remove_doomed(|_| true);
     }
 
     /// Creates a file that has no name yet.
@@ -308,6 +315,9 @@ impl DiskState {
     pub(super) fn release(&mut self, file: FileId) {
         let content = self.content(file);
         content.users = content.users.checked_sub(1).expect("every user was counted");
+        if content.users == 0 {
+            self.names.remove_doomed(|doomed| doomed == file);
+        }
         self.collect(file);
     }
 

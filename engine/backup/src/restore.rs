@@ -20,7 +20,9 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
-use strandline_disk::{Disk, Lock, OpenMode, remove_durably, replace_file};
+use strandline_disk::{
+    Disk, Lock, OpenMode, finish_removals, flush_name, remove_durably, remove_name, replace_file,
+};
 use strandline_engine::{
     Durability, Engine, EngineOptions, Entry, EntryHeader, EntryKind, GroupId, Index,
     InstallProgress, KeyspaceId, RESTORING_FILE, Range, Read, StateMachine, discard_entry,
@@ -132,8 +134,10 @@ impl Restore {
             let lock = disk.lock(&dir.join(RESTORING_FILE))?;
             // The mark must be durable before any data is written, or a power cut could leave
             // partial data without it.
+            flush_name(&*disk, &dir.join(RESTORING_FILE))?;
+            finish_removals(&*disk, dir)?;
             disk.sync_dir(dir)?;
-            remove_files(&*disk, &GroupId::parent_dir(dir))?;
+            remove_files(&*disk, &GroupId::parent_dir(dir), dir)?;
             Ok(lock)
         };
         let _lock = take_over().map_err(|error| explain(dir, error))?;
@@ -173,7 +177,7 @@ impl Restore {
 
             let disk = self.disk.clone();
             let dir = &self.dir;
-            remove_files(&*disk, &group.dir(dir))?;
+            remove_files(&*disk, &group.dir(dir), dir)?;
             let options = for_any_build(EngineOptions { group, ..options });
             let db = match machine(&backup)? {
                 Some(machine) => Engine::open_with(disk, dir, options, machine)?,
@@ -190,7 +194,9 @@ impl Restore {
                 fingerprint: NO_FINGERPRINT,
                 time_ms,
             };
-            replay.install(&*self.disk, &group.dir(dir).join(STAGING_DIR))?;
+            let staging = group.dir(dir).join(STAGING_DIR);
+            replay.install(&*self.disk, &staging)?;
+            remove_files(&*self.disk, &staging, dir)?;
             let (digest, time_ms) = replay.run(&last)?;
             let time_ms = if let Point::Time(time_ms) = point { *time_ms } else { time_ms };
             let index = db.applied();
@@ -234,7 +240,7 @@ impl Restore {
 
         let stored = self.disk.list(&parent)?.into_iter().filter_map(|name| name.parse().ok());
         for group in stored.map(GroupId).filter(|group| !is_kept(*group)) {
-            remove_files(&*self.disk, &group.dir(&self.dir))?;
+            remove_files(&*self.disk, &group.dir(&self.dir), &self.dir)?;
 
             // The empty directories are harmless, and a `Disk` cannot remove them.
             let _ = std::fs::remove_dir_all(group.dir(&self.dir));
@@ -265,7 +271,7 @@ impl Drop for Restore {
     fn drop(&mut self) {
         if !self.is_finished {
             // This only frees space. The next restore removes whatever is left.
-            let _ = remove_files(&*self.disk, &GroupId::parent_dir(&self.dir));
+            let _ = remove_files(&*self.disk, &GroupId::parent_dir(&self.dir), &self.dir);
         }
     }
 }
@@ -294,14 +300,15 @@ fn explain(dir: &Path, error: Error) -> Error {
     }
 }
 
-/// Durably removes the file at `path`, or all files below it.
-fn remove_files(disk: &dyn Disk, path: &Path) -> Result<()> {
+/// Durably removes the file at `path`, or all files below it. Tombstones go to the restored
+/// directory `top`, because the store removes those that stay there.
+fn remove_files(disk: &dyn Disk, path: &Path, top: &Path) -> Result<()> {
     if !disk.exists(path)? {
         return Ok(());
     }
-    let Ok(names) = disk.list(path) else { return Ok(disk.remove(path)?) };
+    let Ok(names) = disk.list(path) else { return Ok(remove_name(disk, path, top)?) };
     for name in &names {
-        remove_files(disk, &path.join(name))?;
+        remove_files(disk, &path.join(name), top)?;
     }
     Ok(disk.sync_dir(path)?)
 }
@@ -395,7 +402,7 @@ impl Replay<'_> {
             }
         }
         self.db.install(&install)?;
-        remove_files(disk, staging)
+        Ok(())
     }
 
     fn download(&mut self, base: &Base, disk: &dyn Disk, staging: &Path) -> Result<()> {

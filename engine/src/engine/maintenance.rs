@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use strandline_disk::{Disk, OpenMode, Pacer};
+use strandline_disk::{Disk, OpenMode, Pacer, flush_name, remove_name};
 use strandline_wal::{Lsn, Wal};
 
 use crate::compaction::picker::ManualCompaction;
@@ -43,6 +43,7 @@ impl Engine {
         let mark = dir.join(RESTORING_FILE);
         disk.create_dir_all(dir)?;
         disk.open(&mark, OpenMode::Create)?;
+        flush_name(&*disk, &mark)?;
         disk.sync_dir(dir)?;
 
         // The copy gets no WAL entries, so all earlier writes must be in tables.
@@ -57,7 +58,7 @@ impl Engine {
         wal.reset(Lsn(checkpoint.index().0 + 1))?;
         wal.close()?;
 
-        disk.remove(&mark)?;
+        remove_name(&*disk, &mark, dir)?;
         disk.sync_dir(dir)?;
         Ok(checkpoint.index())
     }

@@ -29,7 +29,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_disk::{Disk, File, OpenMode, canary, replace_file, twice};
+use strandline_disk::{Disk, File, OpenMode, canary, flush_name, replace_file, twice};
 use strandline_wal::record::{Kind, encode_header};
 
 use crate::table::{TableId, file_name};
@@ -192,6 +192,7 @@ impl Manifest {
             // Opening the file writes nothing, so it is safe to try twice, like a read.
             self.file = Some(twice(|| self.disk.open(&self.path(), OpenMode::Write))?);
             // A killed process may have left the rename of `CURRENT` unsynced.
+            flush_name(&*self.disk, &self.dir.join(CURRENT))?;
             self.disk.sync_dir(&self.dir)?;
             self.health = Health::Ready;
             return Ok(());

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use strandline_disk::{Disk, OpenMode, canary, replace_file};
+use strandline_disk::{Disk, OpenMode, canary, flush_name, replace_file};
 
 use crate::manifest::contents::Contents;
 use crate::manifest::{CURRENT, encode_base, encode_current, manifest_name};
@@ -136,6 +136,8 @@ impl Checkpoint {
             // Linking fails across file systems, and on those without hard links.
             if !may_link || disk.link(table.path(), &path).is_err() {
                 copy_table(table, disk, &path)?;
+            } else {
+                flush_name(disk, &path)?;
             }
         }
 

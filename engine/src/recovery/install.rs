@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use strandline_disk::canary;
+use strandline_disk::{canary, flush_name};
 
 use crate::compaction::output::Storage;
 use crate::manifest::contents::Contents;
@@ -283,6 +283,9 @@ impl Tree {
         // The new names must be durable before the manifest has them, or a power cut could leave
         // a manifest whose tables are missing.
         if !canary!("engine/snapshot-not-synced") {
+            for (_, table) in &install.linked {
+                flush_name(&*self.storage.disk, &self.storage.path(table.id))?;
+            }
             self.storage.disk.sync_dir(&self.storage.dir)?;
         }
 

@@ -184,13 +184,14 @@ fn reduce(args: &CampaignArgs, command: &str, seed: u64, failure: Failure) -> Fi
 }
 
 /// Returns each count with its name in the JSON and its label in the table.
-fn counts(campaign: &Campaign) -> [(&'static str, &'static str, u64); 21] {
+fn counts(campaign: &Campaign) -> [(&'static str, &'static str, u64); 22] {
     let tally = &campaign.tally;
     let (places_tried, places_reached) = campaign.coverage.places();
     [
         ("programs", "programs", campaign.programs),
         ("without_hard_links", "  without hard links", tally.without_hard_links),
         ("paced", "  with a paced compaction", tally.paced),
+        ("with_windows_rules", "  with the rules of Windows", tally.with_windows_rules),
         ("steps", "steps", tally.steps),
         ("commits", "commits acknowledged", tally.commits),
         ("power_cuts", "power cuts", tally.power_cuts),

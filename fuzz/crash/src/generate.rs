@@ -48,14 +48,15 @@ impl Program {
     /// Returns the program for the input of a coverage-guided fuzzer.
     pub fn from_bytes(input: &[u8]) -> Program {
         let mut choices = Choices::new(input);
-        // The high bits of the disk's seed make two more choices.
+        // The high bits of the disk's seed make three more choices.
         let disk_seed = choices.any::<u16>();
-        let setup = Setup {
+        let mut setup = Setup {
             disk_seed: disk_seed.into(),
             has_hard_links: disk_seed >> 14 != 1,
             compaction_rate: COMPACTION_RATES[usize::from(disk_seed >> 11) % 8],
             ignores_fsync: false,
             reorders: choices.any(),
+            has_windows_rules: (disk_seed >> 9) % 4 == 1,
             has_tiny_files: !choices.once_in(5),
             has_types: choices.once_in(4),
             has_cache: !choices.once_in(3),
@@ -64,6 +65,9 @@ impl Program {
             retained_commits: choices.pick(&[0, 0, 20]),
             durability: if choices.once_in(3) { Durability::Memory } else { Durability::Disk },
         };
+        // With the rules of Windows, a power cut can bring back a removed file with erased values.
+        setup.has_windows_rules &= !setup.erases();
+
         let mut generator = Generator {
             has_crashes: !choices.once_in(4),
             has_io_errors: choices.any(),

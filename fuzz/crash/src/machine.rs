@@ -35,6 +35,7 @@ pub(crate) struct Machine {
 impl Machine {
     pub(crate) fn new(setup: &Setup) -> Machine {
         let disk = SimulatedDisk::new(setup.disk_seed);
+        disk.set_windows_rules(setup.has_windows_rules);
         disk.set_stepped(setup.reorders);
         disk.set_hard_links(setup.has_hard_links);
         Machine {
@@ -104,9 +105,14 @@ impl Machine {
         }
     }
 
-    /// Schedules a fault, which happens after `planned.after` further I/O operations.
+    /// Schedules a fault, which happens after `planned.after` further I/O operations. With the
+    /// rules of Windows, an error is followed by up to three sharing violations.
     pub(crate) fn plan(&self, planned: Planned) {
-        self.disk.fail_at(self.disk.operations() + 1 + planned.after, planned.fault);
+        let operation = self.disk.operations() + 1 + planned.after;
+        self.disk.fail_at(operation, planned.fault);
+        if !planned.fault.is_crash() {
+            self.disk.hold_files_from(operation, planned.after % 4);
+        }
     }
 
     pub(crate) fn fail_syncs(&self, after: u64, count: u64) {
@@ -188,6 +194,7 @@ impl Machine {
 
     /// Adds the counts that only the disk knows.
     pub(crate) fn finish(&self, tally: &mut Tally) {
+        tally.with_windows_rules += u64::from(self.disk.has_windows_rules());
         tally.io_errors += self.disk.counters().faults.saturating_sub(self.planned_crashes);
         tally.fingerprint = tally.fingerprint.wrapping_add(self.disk.event_hash());
     }

@@ -112,6 +112,8 @@ pub struct Tally {
     pub paced: u64,
     /// Steps that were executed.
     pub steps: u64,
+    /// Programs on a disk with the rules of Windows.
+    pub with_windows_rules: u64,
     /// Commits that the store acknowledged.
     pub commits: u64,
     /// Point reads and scans that were compared with the model.
@@ -153,6 +155,7 @@ impl std::ops::AddAssign for Tally {
         self.steps += other.steps;
         self.commits += other.commits;
         self.reads += other.reads;
+        self.with_windows_rules += other.with_windows_rules;
         self.recoveries += other.recoveries;
         self.power_cuts += other.power_cuts;
         self.torn_power_cuts += other.torn_power_cuts;

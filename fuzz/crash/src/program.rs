@@ -48,6 +48,7 @@ pub(crate) struct Setup {
     /// Decides which sectors survive a fault, and the order in which writes complete.
     pub disk_seed: u64,
     pub ignores_fsync: bool,
+    pub has_windows_rules: bool,
     /// Whether the disk completes concurrent writes in a random order.
     pub reorders: bool,
     /// Whether segments, tables and levels are so small that a few writes fill them.
@@ -243,6 +244,13 @@ impl Program {
         self
     }
 
+    /// Runs the same steps on a disk with the rules of Linux.
+    #[must_use]
+    pub fn without_windows_rules(mut self) -> Self {
+        self.setup.has_windows_rules = false;
+        self
+    }
+
     /// Adds aimed crashes. They do not change what the steps do.
     #[must_use]
     pub fn aiming(self, aim: Aim) -> Self {
@@ -309,6 +317,7 @@ impl Display for Setup {
             (self.compaction_rate > 0, &*paced),
             (!self.has_hard_links, "no hard links"),
             (self.reorders, "reordered writes"),
+            (self.has_windows_rules, "the rules of Windows"),
             (self.ignores_fsync, "on a disk that ignores fsync"),
         ];
         for (_, text) in traits.iter().filter(|(is_on, _)| *is_on) {

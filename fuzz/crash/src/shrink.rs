@@ -104,13 +104,14 @@ impl Shrinker {
     }
 
     fn simplify_setup(&mut self) -> bool {
-        let changes: [fn(&mut Setup); 9] = [
+        let changes: [fn(&mut Setup); 10] = [
             |setup| setup.has_hard_links = true,
             |setup| setup.compaction_rate = 0,
             |setup| setup.has_cache = true,
             |setup| setup.commits_async = false,
             |setup| setup.has_types = false,
             |setup| setup.reorders = false,
+            |setup| setup.has_windows_rules = false,
             |setup| setup.retained_commits = 0,
             |setup| setup.has_tiny_files = false,
             |setup| setup.durability = Durability::Disk,

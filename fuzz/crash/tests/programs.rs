@@ -165,7 +165,7 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
     ];
 
     let _turn = take_turn();
-    let failure_of = |seed| run(&Program::from_seed(seed), TIMEOUT).1;
+    let failure_of = |seed| run(&Program::from_seed(seed).without_windows_rules(), TIMEOUT).1;
     for &(name, first) in CANARIES {
         canary::switch_on(name);
         let found = (first..first + SEEDS).find_map(|seed| Some((seed, failure_of(seed)?)));
@@ -175,6 +175,57 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         println!("canary {name}: caught at seed {seed}: {failure}");
         assert_eq!(failure_of(seed), None, "seed {seed} also fails without the canary");
     }
+}
+
+#[cfg(debug_assertions)]
+#[test]
+fn the_canaries_of_windows_are_caught_only_with_its_rules() {
+    use strandline_disk::canary;
+
+    let _turn = take_turn();
+
+    // Each search starts at a seed that has caught the canary before.
+    for (name, first) in [("disk/name-not-flushed", 2), ("disk/removal-not-flushed", 106)] {
+        let program = |seed| Program::from_seed(seed).aiming(Aim::LeastTried(Arc::default()));
+        canary::switch_on(name);
+        let found =
+            (first..first + 500).find_map(|seed| Some((seed, run(&program(seed), TIMEOUT).1?)));
+        let on_linux =
+            found.as_ref().map(|(seed, _)| run(&program(*seed).without_windows_rules(), TIMEOUT).1);
+        canary::switch_off();
+
+        let (seed, failure) = found.unwrap_or_else(|| panic!("canary {name} was not caught"));
+        println!("canary {name}: caught at seed {seed}: {failure}");
+        assert_eq!(on_linux, Some(None), "seed {seed} also fails with the rules of Linux");
+        pass(seed, program(seed));
+    }
+}
+
+/// No program combines the two, because erased values may come back in a power cut.
+#[test]
+fn an_erasure_with_the_rules_of_windows_leaves_no_file_with_a_deleted_value() {
+    use strandline::testing::TestDisk;
+    use strandline::{Db, Durability};
+
+    let _turn = take_turn();
+    let disk = strandline_disk::SimulatedDisk::new(1);
+    disk.set_windows_rules(true);
+    let options = Db::options().durability(Durability::Memory);
+    let open = || TestDisk::new(Arc::clone(&disk)).open_with("/db", &options).unwrap();
+
+    let db = open();
+    db.put("deleted", "a secret").unwrap();
+    db.delete("deleted").unwrap();
+    db.erase_deleted().unwrap();
+    db.put("kept", "value").unwrap();
+    db.sync().unwrap();
+    for file in disk.files() {
+        let bytes = disk.visible_content(&file.path).unwrap();
+        assert!(!bytes.windows(8).any(|bytes| bytes == b"a secret"), "{file:?}");
+    }
+
+    disk.power_cut();
+    assert_eq!(open().iter().count(), 1);
 }
 
 /// Transactions are validated against a bounded history of written keys. No generated program

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard, TryLockError};
 use std::time::Duration;
 
-use strandline_disk::{Disk, canary};
+use strandline_disk::{Disk, canary, finish_removals, is_tombstone};
 use strandline_engine as engine;
 use strandline_engine::{Entry, EntryKind, Erasure, GroupId, Index, OpKind, TableHolder};
 
@@ -278,6 +278,7 @@ impl<'a> Call<'a> {
         // This is `INCOMING_DIR` of `strandline_replication`.
         let incoming = group.dir(dir).join("state.incoming");
         if disk.exists(&incoming)? {
+            finish_removals(disk, &incoming)?;
             self.wait_for(|| Ok(held(find(disk, &incoming, &|_| true)?)))?;
             disk.sync_dir(&incoming)?;
         }
@@ -296,6 +297,16 @@ impl<'a> Call<'a> {
             if let Some(error) = held(find(disk, &dir, is_holder)?) {
                 return Err(error);
             }
+        }
+
+        // Windows keeps a removed file for as long as another program has it open.
+        for dir in [dir.to_owned(), group.log_dir(dir)].iter().filter(|_| disk.has_windows_rules())
+        {
+            self.wait_for(|| {
+                finish_removals(disk, dir)?;
+                let is_left = |name: &String| is_tombstone(name) || name.ends_with(".replaced");
+                Ok(held(disk.list(dir)?.into_iter().find(is_left).map(|name| dir.join(name))))
+            })?;
         }
         Ok(())
     }

@@ -40,7 +40,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use strandline_disk::{Disk, File, OpenMode, canary};
+use strandline_disk::{Disk, File, OpenMode, canary, finish_removals, flush_names, remove_name};
 use strandline_engine as engine;
 use strandline_engine::Index;
 
@@ -50,6 +50,9 @@ use crate::{Error, Result, StorageError};
 /// The name of a file is this prefix, the version, the page cache, the salt, and a number.
 const PREFIX: &str = "unsynced-";
 const VERSION: &str = "v3";
+
+/// A repair keeps the files under this further prefix.
+const DISCARDED: &str = "discarded-";
 
 /// A record starts with the salt (4), its checksum (4), the length of its entry (4) and three indexes
 /// (8 each). The salt keeps a stored value from passing as a record.
@@ -174,11 +177,12 @@ impl Journal {
                 "the journal is removed only once its entries are durable in the WAL"
             );
             for path in &found {
-                disk.remove(path)?;
+                remove_name(&*disk, path, dir)?;
             }
         }
         // This is needed even if no files were found, because an earlier recovery may have been
         // killed between the removal and this sync.
+        finish_removals(&*disk, dir)?;
         disk.sync_dir(dir)?;
 
         // After a power cut, a new file can show the bytes of a deleted one, so each opening needs
@@ -318,7 +322,7 @@ impl Journal {
         // A half could not create its file again, so it keeps one that remains. But a removal that
         // fails may have had its effect, and records in a removed file would be lost.
         for path in paths(&*self.disk, &self.dir)? {
-            let removed = self.disk.remove(&path);
+            let removed = remove_name(&*self.disk, &path, &self.dir);
             let remains = removed.is_err() && self.disk.exists(&path).unwrap_or(false);
             let number = (0..2 * PAIRS).find(|number| self.path(number / 2, number % 2) == path);
             if let Some(number) = number.filter(|_| !remains) {
@@ -354,7 +358,7 @@ impl Journal {
             assert!(highest.0 <= engine.log().last().0, "the WAL has every entry of the journal");
             for path in paths {
                 // A file that stays behind is removed by the next recovery.
-                let _ = self.disk.remove(&path);
+                let _ = remove_name(&*self.disk, &path, &self.dir);
             }
         }
     }
@@ -412,7 +416,7 @@ pub fn backups(disk: &dyn Disk, dir: &Path) -> Result<Vec<(PathBuf, PathBuf)>> {
     let mut backups = Vec::new();
     for path in paths(disk, dir)? {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let kept = dir.join(format!("discarded-{name}.aside-1"));
+        let kept = dir.join(format!("{DISCARDED}{name}.aside-1"));
         backups.push((path, kept));
     }
     Ok(backups)
@@ -431,6 +435,8 @@ pub fn discard(disk: &dyn Disk, dir: &Path) -> Result<()> {
         disk.rename(&from, &to)?;
     }
     // This is needed without any files too: a repair may have been killed after the renames.
+    flush_names(disk, dir, |name| name.starts_with(DISCARDED))?;
+    finish_removals(disk, dir)?;
     Ok(disk.sync_dir(dir)?)
 }
 

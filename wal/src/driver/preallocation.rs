@@ -15,7 +15,7 @@ use std::sync::TryLockError;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use strandline_disk::canary;
+use strandline_disk::{canary, finish_removals, remove_name};
 
 use super::waiters::WakeReason;
 use super::{Shared, lock};
@@ -380,8 +380,13 @@ impl Shared {
 
     fn remove_files(&self, paths: &mut Vec<PathBuf>) -> Result<()> {
         let before = paths.len();
-        paths.retain(|path| self.disk.remove(path).is_err_and(|error| !error.is_not_found()));
-        if paths.len() < before { self.disk.sync_dir(&self.dir) } else { Ok(()) }
+        let remove = |path: &Path| remove_name(&*self.disk, path, &self.dir);
+        paths.retain(|path| remove(path).is_err_and(|error| !error.is_not_found()));
+        if paths.len() == before {
+            return Ok(());
+        }
+        finish_removals(&*self.disk, &self.dir)?;
+        self.disk.sync_dir(&self.dir)
     }
 
     /// Turns the operating system's "no space" into [`Error::Full`].

@@ -37,6 +37,8 @@ pub(crate) fn segment_capacity(len: u64) -> u64 {
 pub(crate) const UNFINISHED: &str = "unfinished";
 /// The extension of a file that will replace a segment.
 pub(crate) const REPLACEMENT: &str = "replacement";
+/// The extension of a segment that has been moved away, so that its replacement can take its name.
+pub(crate) const REPLACED: &str = "replaced";
 
 /// Whether the file is an incomplete segment or replacement that a killed process left behind.
 pub(crate) fn is_temporary(name: &str) -> bool {
@@ -47,6 +49,19 @@ pub(crate) fn is_temporary(name: &str) -> bool {
 /// The id of the file, if it is an incomplete segment.
 pub(crate) fn unfinished(name: &str) -> Option<SegmentId> {
     SegmentId::from_file_name_with(name, UNFINISHED)
+}
+
+/// The id of the file, if it is a segment that has been moved away for its replacement.
+pub(crate) fn replaced(name: &str) -> Option<SegmentId> {
+    SegmentId::from_file_name_with(name, REPLACED)
+}
+
+/// Whether the file is a segment, or one that recovery or a salvage has set aside.
+pub(crate) fn is_permanent(name: &str) -> bool {
+    let extension = name.split_once('.').map_or("", |(_, extension)| extension);
+    SegmentId::from_file_name_with(name, extension).is_some()
+        && !is_temporary(name)
+        && replaced(name).is_none()
 }
 
 /// The number of meaningful bytes in the header block.

@@ -70,7 +70,7 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_disk::{Disk, DurableWrite, WriteQueue, canary, write_now};
+use strandline_disk::{Disk, DurableWrite, WriteQueue, canary, remove_name, write_now};
 
 use self::discovery::{Discovery, arrange, discover};
 use self::scan::{Scan, scan, scan_over_corruption};
@@ -81,6 +81,7 @@ use crate::format::segment::{
 };
 use crate::format::watermark::{self, Watermark, lost_tail};
 use crate::segments::create::{create_segment, unthrottled};
+use crate::segments::replacement::settle_replacements;
 use crate::segments::{FooterQueue, LiveSegment, SegmentSet};
 use crate::{Error, Lsn, Options, Result};
 
@@ -177,9 +178,11 @@ pub(crate) fn recover(
     dir: &Path,
     options: &Options,
 ) -> Result<(Recovered, Recovery)> {
+    let names = disk.list(dir)?;
+    settle_replacements(disk, dir, &names)?;
     // Removing a large unfinished segment takes longer than the rest of recovery, so the background
     // worker does that.
-    remove_temporary_files(disk, dir, |name| unfinished(name).is_none())?;
+    remove_temporary_files(disk, dir, &names, |name| unfinished(name).is_none())?;
     // A read-only store runs this while another process appends. A watermark that was read after
     // the segments could name records that the scan has not seen, and so report a false loss.
     let watermark = Watermark::read(disk, dir)?;
@@ -328,12 +331,16 @@ fn missing_footers(
     FooterQueue::recovered(sealed.map(|sealed| &**sealed), previous.cloned())
 }
 
-/// Removes the `selected` temporary files that a killed process left behind.
-fn remove_temporary_files(disk: &dyn Disk, dir: &Path, selected: fn(&str) -> bool) -> Result<()> {
-    let names = disk.list(dir)?;
+/// Removes the `selected` temporary files among `names`, which a killed process left behind.
+fn remove_temporary_files(
+    disk: &dyn Disk,
+    dir: &Path,
+    names: &[String],
+    selected: fn(&str) -> bool,
+) -> Result<()> {
     let temporary = names.iter().filter(|name| is_temporary(name) && selected(name));
     for name in temporary {
-        disk.remove(&dir.join(name))?;
+        remove_name(disk, &dir.join(name), dir)?;
     }
     Ok(())
 }
@@ -350,7 +357,7 @@ fn keep_free(
         free.into_iter().partition(|segment| segment.len == size);
     others.extend(kept.drain(count.min(kept.len())..));
     for segment in &others {
-        disk.remove(&segment.path)?;
+        remove_name(disk, &segment.path, dir)?;
     }
     if !others.is_empty() {
         disk.sync_dir(dir)?;
@@ -374,9 +381,9 @@ fn create(
     }
 
     // The first segment may need the name of an unfinished one.
-    remove_temporary_files(disk, dir, |_| true)?;
+    remove_temporary_files(disk, dir, &disk.list(dir)?, |_| true)?;
     for segment in free {
-        disk.remove(&segment.path)?;
+        remove_name(disk, &segment.path, dir)?;
     }
 
     // Create the watermark now, because the disk may be full when it is first saved. This also

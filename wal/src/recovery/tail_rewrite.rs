@@ -32,11 +32,13 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_disk::{Buffer, Disk, DurableWrite, WriteQueue, write_all, write_now};
+use strandline_disk::{
+    Buffer, Disk, DurableWrite, WriteQueue, finish_removals, flush_names, write_all, write_now,
+};
 
 use crate::format::frame::BLOCK_LEN;
 use crate::format::group::{GroupLocation, PendingGroup};
-use crate::format::segment::{Segment, SegmentHeader};
+use crate::format::segment::{Segment, SegmentHeader, is_permanent};
 use crate::recovery::scan::Scan;
 use crate::segments::LiveSegment;
 use crate::segments::REUSED_EARLY_MAX;
@@ -123,6 +125,8 @@ pub(crate) fn write(
     for segment in free {
         segment.file.sync()?;
     }
+    flush_names(disk, dir, is_permanent)?;
+    finish_removals(disk, dir)?;
     disk.sync_dir(dir)?;
 
     let mut rewrite = TailRewrite::none(scan);

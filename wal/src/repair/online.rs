@@ -9,13 +9,14 @@
 //! | one group with its header | the hash chain in the next group |
 //! | several groups with their headers | only the valid groups that the supplied records overlap |
 //!
-//! Nothing is overwritten. A new file is written beside the old one, synced and renamed over it, so
-//! a crash leaves one or the other. Existing readers finish with the old file.
+//! Nothing is overwritten. A new file is written beside the old one, synced and
+//! [renamed over it](crate::segments::replacement), so a crash leaves one or the other. Existing
+//! readers finish with the old file.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_disk::{Buffer, Disk};
+use strandline_disk::{Buffer, Disk, flush_name};
 
 use super::compare::{verify_gap, verify_group};
 use crate::driver::Shared;
@@ -27,6 +28,7 @@ use crate::recovery::walk::{Step, Walk};
 use crate::recovery::window::Window;
 use crate::segments::LiveSegment;
 use crate::segments::create;
+use crate::segments::replacement::{remove_replaced, rename_over_open};
 use crate::write::Core;
 use crate::{Error, Lsn, Result};
 
@@ -172,14 +174,19 @@ fn replace(
 ) -> Result<()> {
     let old = &in_use.segment;
     let write = |path: &Path| write_replacement(shared, path, in_use, pieces, supplied);
-    let (new, offsets) = write_and_rename(&*shared.disk, &old.path, write)?;
+    let disk = &*shared.disk;
+    let rename = |new: &Path| rename_over_open(disk, new, &old.path);
+    let (new, offsets) = write_temporary(disk, &old.path, write, rename)?;
+
     // Until the directory is synced, a power cut may bring the old file back under this name, and
     // lose whatever was written to the new one. If the sync fails, the segment must therefore never
     // be recycled.
-    if let Err(error) = shared.disk.sync_dir(old.path.parent().unwrap_or(&shared.dir)) {
+    if let Err(error) = flush_name(disk, &old.path).and_then(|()| disk.sync_dir(&shared.dir)) {
         pinned.push(in_use.clone());
         return Err(error);
     }
+    remove_replaced(disk, &shared.dir, &old.path);
+
     // The new file is already open, because nothing may fail between the rename and the switch.
     let mut state = shared.lock();
     state.core.replace_segment(&Segment { path: old.path.clone(), ..new }, &offsets);
@@ -334,22 +341,34 @@ pub(crate) fn relocate(
     Ok((moved, bytes))
 }
 
-/// Lets `write` create a durable file under a temporary name, and renames it to `name`. The caller
-/// syncs the directory.
-///
-/// The temporary file of an earlier attempt is removed first. It is also removed after a failure,
-/// so that it does not keep a full disk full.
+/// Lets `write` create a durable file under a temporary name, and renames it to `name`, which must
+/// not be open. The caller syncs the directory.
 pub(crate) fn write_and_rename<T>(
     disk: &dyn Disk,
     name: &Path,
     write: impl FnOnce(&Path) -> Result<T>,
+) -> Result<T> {
+    let written = write_temporary(disk, name, write, |path| disk.rename(path, name))?;
+    flush_name(disk, name)?;
+    Ok(written)
+}
+
+/// Lets `write` create the temporary file for `name`, and `rename` put it into place.
+///
+/// The temporary file of an earlier attempt is removed first. It is also removed after a failure,
+/// so that it does not keep a full disk full.
+fn write_temporary<T>(
+    disk: &dyn Disk,
+    name: &Path,
+    write: impl FnOnce(&Path) -> Result<T>,
+    rename: impl FnOnce(&Path) -> Result<()>,
 ) -> Result<T> {
     let path = name.with_extension(REPLACEMENT);
     match disk.remove(&path) {
         Err(error) if !error.is_not_found() => return Err(error),
         _ => {}
     }
-    let written = write(&path).and_then(|written| disk.rename(&path, name).map(|()| written));
+    let written = write(&path).and_then(|written| rename(&path).map(|()| written));
     // If the removal fails too, recovery removes the file.
     written.inspect_err(|_| drop(disk.remove(&path)))
 }

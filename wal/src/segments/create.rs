@@ -9,7 +9,7 @@
 
 use std::path::Path;
 
-use strandline_disk::{Buffer, Disk, File, OpenMode, SyncMethod, canary, io_error};
+use strandline_disk::{Buffer, Disk, File, OpenMode, SyncMethod, canary, flush_name, io_error};
 
 use crate::Result;
 use crate::format::segment::{Segment, SegmentHeader, SegmentId, UNFINISHED};
@@ -76,6 +76,7 @@ pub(crate) fn create_segment(
         // Commits sync only the file. Without this, a power cut could undo the rename, and recovery
         // would remove the acknowledged records together with the unfinished file.
         if !canary!("wal/no-directory-sync-after-create") {
+            flush_name(disk, &path)?;
             disk.sync_dir(dir)?;
         }
         Ok(Segment { id, path: path.clone(), file, len })

@@ -14,13 +14,14 @@
 //! | released | trimmed or truncated away, but a reader or recovery may still need the file |
 //!
 //! [`SegmentPool`] holds the free segments and decides their size. [`SegmentSet`] holds the others.
-//! Neither performs I/O; [`create`] and [`removal`] do.
+//! Neither performs I/O; [`create`], [`replacement`] and [`removal`] do.
 
 pub(crate) mod create;
 mod footers;
 mod live;
 mod pool;
 pub(crate) mod removal;
+pub(crate) mod replacement;
 mod set;
 mod sizing;
 

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use strandline_disk::{Disk, Lock};
+use strandline_disk::{Disk, Lock, remove_name};
 
 use crate::Result;
 use crate::segments::LOCK_FILE;
@@ -22,7 +22,7 @@ pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Lock>> {
     let lock = disk.lock(&dir.join(LOCK_FILE))?;
     for name in disk.list(dir)? {
         if name != LOCK_FILE && name != LOST_AND_FOUND {
-            disk.remove(&dir.join(&name))?;
+            remove_name(disk, &dir.join(&name), dir)?;
         }
     }
     disk.sync_dir(dir)?;

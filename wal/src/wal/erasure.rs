@@ -14,7 +14,7 @@
 
 use std::sync::Arc;
 
-use strandline_disk::canary;
+use strandline_disk::{canary, remove_name};
 
 use crate::driver::Shared;
 use crate::format::segment::{SegmentId, is_temporary};
@@ -127,7 +127,7 @@ impl Erasure<'_> {
         drop(state);
 
         for name in removable {
-            shared.disk.remove(&shared.dir.join(name))?;
+            remove_name(&*shared.disk, &shared.dir.join(name), &shared.dir)?;
         }
         // This is needed without a removal too, because an earlier one may not be durable.
         shared.disk.sync_dir(&shared.dir)?;

@@ -107,6 +107,10 @@ impl Machine {
             ["rename", from, to] => disk.rename(&path(from), &path(to))?,
             ["link", from, to] => disk.link(&path(from), &path(to))?,
             ["remove", name] => disk.remove(&path(name))?,
+            ["flush-name", name] => crate::flush_name(&**disk, &path(name))?,
+            ["remove-name", name] => crate::remove_name(&**disk, &path(name), Path::new(DIR))?,
+            ["finish-removals", name] => crate::finish_removals(&**disk, &path(name))?,
+            ["rename-durably", from, to] => crate::rename_durably(&**disk, &path(from), &path(to))?,
             ["lock", name, "as", guard] => {
                 drop(locks.insert(guard.into(), disk.lock(&path(name))?))
             }
@@ -123,6 +127,7 @@ impl Machine {
             }
             ["stepped"] => disk.set_stepped(true),
             ["lying"] => disk.set_lying(true),
+            ["windows"] => disk.set_windows_rules(true),
             ["full", is_full] => disk.set_full(of(is_full)),
             ["capacity", bytes] => disk.set_capacity(Some(of(bytes))),
             ["alignment", bytes] => disk.set_alignment(of(bytes)),
@@ -131,6 +136,7 @@ impl Machine {
             ["power-cut"] => disk.power_cut(),
             ["kill"] => disk.kill(),
             ["fail-next", fault] => fail_next(disk, named(Fault::ALL, fault)),
+            ["hold-files", count] => disk.hold_files_from(0, of(count)),
             ["clear-faults"] => disk.clear_faults(),
             ["unreadable", name, offset] => disk.make_unreadable(&path(name), of(offset)),
             ["fail-reads", name, at, count] => disk.fail_reads(&path(name), of(at), of(count)),
@@ -239,6 +245,7 @@ fn the_disk_behaves_as_the_scripts_say() {
         include_str!("scripts/durable_write.txt"),
         include_str!("scripts/full_disk.txt"),
         include_str!("scripts/names.txt"),
+        include_str!("scripts/windows.txt"),
     ] {
         for test in script::parse(file).iter().flat_map(Test::runs) {
             run_test(&test);

@@ -6,7 +6,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use strandline_disk::{Disk, OpenMode, Pacer};
+use strandline_disk::{
+    Disk, OpenMode, Pacer, finish_removals, flush_name, flush_names, is_tombstone, remove_name,
+};
 use strandline_wal::{Error, Result};
 
 use super::time_limit::{self, Caller};
@@ -68,7 +70,8 @@ fn write(
         caller.report_progress()?;
     }
 
-    disk.rename(temporary, path).and_then(|()| disk.sync_dir(dir)).map_err(describe)?;
+    disk.rename(temporary, path).and_then(|()| flush_name(disk, path)).map_err(describe)?;
+    disk.sync_dir(dir).map_err(describe)?;
     Ok(pacer)
 }
 
@@ -126,15 +129,28 @@ impl Objects for Directory {
     }
 
     fn list(&self, dir: &str) -> Outcome<Vec<String>> {
-        self.run(dir, |disk, dir, _| Ok(found(disk.list(dir))?.unwrap_or_default()))
+        let mut names = self.run(dir, |disk, dir, _| found(disk.list(dir)))?.unwrap_or_default();
+        names.retain(|name| !is_tombstone(name));
+        Ok(names)
     }
 
     fn delete(&self, key: &str) -> Outcome<()> {
-        self.run(key, |disk, path, _| found(disk.remove(path)).map(drop))
+        self.run(key, |disk, path, _| {
+            let dir = path.parent().expect("an object is in a directory");
+            found(remove_name(disk, path, dir)).map(drop)
+        })
     }
 
     fn sync(&self, dir: &str) -> Outcome<()> {
-        self.run(dir, |disk, dir, _| found(disk.sync_dir(dir)).map(drop))
+        self.run(dir, |disk, dir, caller| {
+            // A temporary file may be a write in progress. Nothing more is flushed once the caller
+            // has timed out.
+            let is_wanted =
+                |name: &str| !name.ends_with(".tmp") && caller.report_progress().is_ok();
+            found(flush_names(disk, dir, is_wanted).and_then(|()| finish_removals(disk, dir)))?;
+            caller.report_progress()?;
+            found(disk.sync_dir(dir)).map(drop)
+        })
     }
 
     fn remove_empty_dir(&self, dir: &str) -> Outcome<()> {

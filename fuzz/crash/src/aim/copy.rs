@@ -113,6 +113,7 @@ pub(super) fn restore_to(disk: &SimulatedDisk, archive: &Archive, point: &Point)
 /// keys have expired.
 pub(super) fn empty_disk(other: &SimulatedDisk) -> Arc<SimulatedDisk> {
     let disk = SimulatedDisk::new(other.operations());
+    disk.set_windows_rules(other.has_windows_rules());
     disk.advance_clock(other.now());
     disk.set_hard_links(other.has_hard_links());
     disk

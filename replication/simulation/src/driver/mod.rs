@@ -108,6 +108,8 @@ pub trait Scenario: Sized {
     const NAME: &str;
     /// Whether the nodes keep a reserve of disk space, and so report a full disk to their leader.
     const HAS_RESERVE: bool = false;
+    /// Whether the disks have the rules of Windows in one run of eight.
+    const TRIES_WINDOWS_RULES: bool = false;
 
     /// Adds the nodes, goes through the phases of a run, and checks its result.
     fn run(world: &mut World<Self>) -> CheckResult;

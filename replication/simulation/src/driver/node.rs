@@ -14,8 +14,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 
-use strandline_disk::canary;
 use strandline_disk::simulated::{Fault, Random, SimulatedDisk};
+use strandline_disk::{Disk, canary};
 use strandline_engine::{Engine, Index};
 use strandline_replication::group::{
     Completion, Effects, GroupMember, Input, NodeId, Now, PeerMessage, Round,
@@ -180,6 +180,7 @@ impl<S: Scenario> Node<S> {
         let mut random = swarm.stream(&format!("node {id}"));
         let disk = new_disk(random.next_u64(), !swarm.stream("hard links").chance(125));
         let spread = swarm.clock_spread();
+        disk.set_windows_rules(S::TRIES_WINDOWS_RULES && swarm.stream("windows").chance(125));
         // 1000 is true time. The rates are spread evenly around it.
         let rate = 1000 - spread / 2 + random.below(spread + 1);
         Self {
@@ -344,10 +345,12 @@ impl<S: Scenario> Node<S> {
 
     /// Cuts the power and swaps in an empty disk.
     pub fn wipe(&mut self) {
+        let has_windows_rules = self.disk.has_windows_rules();
         self.crash(Fault::PowerCut);
         self.disk = new_disk(self.random.next_u64(), self.disk.has_hard_links());
         self.health.is_corrupt = true;
         self.health.is_blank = true;
+        self.disk.set_windows_rules(has_windows_rules);
     }
 
     /// Stops the node until its disk is replaced.

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use strandline_disk::{Disk, Lock, OpenMode, canary, replace_file, twice};
+use strandline_disk::{Disk, Lock, OpenMode, canary, finish_removals, replace_file, twice};
 
 use super::codec::{self, DecodeError, MESSAGE_LEN_MAX, Value};
 use crate::cluster::paxos::{Acceptor, Ballot};
@@ -157,6 +157,7 @@ impl MapFile {
             Err(error) if error.is_full() => {}
             written => written?,
         }
+        finish_removals(&*self.disk, &self.dir)?;
         Ok(self.disk.sync_dir(&self.dir)?)
     }
 

@@ -116,7 +116,7 @@ pub(super) fn open_core(
         || canary!("raft/vote-answered-before-sync")
         || canary!("raft/log-term-not-compared");
     if last_term(&log) > hard.get().term && !skips_terms {
-        hard = replace_outdated(&**disk, &hard, last_term(&log), &options, &mut repairs)?;
+        hard = replace_outdated(&**disk, hard, last_term(&log), &options, &mut repairs)?;
     }
     if history.recorded().is_some_and(|point| ends_before(&log, point)) {
         hard.save(hard.get().without_log())?;
@@ -202,7 +202,7 @@ fn refuse_holes(dir: &Path, log: &Log, options: &Options) -> Result<()> {
 /// only replica of a group has voted for nobody else, and merely needs its term back.
 fn replace_outdated(
     disk: &dyn Disk,
-    outdated: &HardStateFile,
+    outdated: HardStateFile,
     reached: Term,
     options: &Options,
     repairs: &mut Repairs,
@@ -222,6 +222,8 @@ fn replace_outdated(
         return Err(Error::Outdated { path, reason });
     };
 
+    // Windows may refuse to replace a file that is open.
+    drop(outdated);
     let dir = path.parent().expect("the file is in a directory");
     let replaced = HardStateFile::create(disk, dir, state)?;
     repairs.outdated.push(path);
@@ -323,7 +325,7 @@ fn open_hard_state(
     }
 
     if let Some(term) = hard.later_term() {
-        hard = replace_outdated(disk, &hard, term, options, repairs)?;
+        hard = replace_outdated(disk, hard, term, options, repairs)?;
     }
     let state = hard.get();
     let has_lost_entries = recovery.proven_loss().is_some();

@@ -478,6 +478,10 @@ impl Receiver {
         match Pending::take_from(&mut self.clearing) {
             // If even the removal fails on a full disk, it is retried later.
             Some(Err(error)) if error.is_full() => self.leftovers_until = Some(LOG_END_UNKNOWN),
+            // So is one of a file that another program holds.
+            Some(Err(Error::Wal(error))) if error.is_in_use() => {
+                self.leftovers_until = Some(LOG_END_UNKNOWN);
+            }
             cleared => cleared.unwrap_or(Ok(()))?,
         }
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crc32fast::Hasher;
-use strandline_disk::{Disk, File, OpenMode, Pacer, canary, replace_file};
+use strandline_disk::{Disk, File, OpenMode, Pacer, canary, flush_name, remove_name, replace_file};
 use strandline_wal::Result;
 
 use crate::Transfer;
@@ -108,7 +108,7 @@ impl Staging {
             |name: &&String| offered.contains(name.strip_suffix(PART_SUFFIX).unwrap_or(name));
         let wanted: BTreeSet<&String> = names.iter().filter(is_wanted).collect();
         for name in names.iter().filter(|name| *name != PROGRESS_FILE && !wanted.contains(name)) {
-            disk.remove(&dir.join(name))?;
+            remove_name(&*disk, &dir.join(name), dir)?;
         }
 
         let mut files = Vec::with_capacity(offers.len());
@@ -123,15 +123,15 @@ impl Staging {
             if wanted.contains(name) {
                 staged.is_complete = disk.open(&path, OpenMode::Read)?.len()? == staged.offer.len;
                 if !staged.is_complete {
-                    disk.remove(&path)?;
+                    remove_name(&*disk, &path, dir)?;
                 }
                 if wanted.contains(&format!("{name}{PART_SUFFIX}")) {
-                    disk.remove(&part)?;
+                    remove_name(&*disk, &part, dir)?;
                 }
             } else if wanted.contains(&format!("{name}{PART_SUFFIX}")) {
                 match noted.get(name) {
                     Some(noted) => staged.resume(&*disk, &part, *noted)?,
-                    None => disk.remove(&part)?,
+                    None => remove_name(&*disk, &part, dir)?,
                 }
             } else if let Some(found) = state.get(name) {
                 match disk.link(found, &path) {
@@ -284,6 +284,7 @@ impl Staging {
             part.sync()?;
         }
         self.disk.rename(&part_path, &path)?;
+        flush_name(&*self.disk, &path)?;
         self.disk.sync_dir(&self.dir)?;
         file.part = None;
         file.is_complete = true;
@@ -307,7 +308,7 @@ impl Staging {
 
     fn discard(&mut self, at: usize) -> Result<()> {
         let path = if self.files[at].is_complete { self.path(at) } else { self.part_path(at) };
-        self.disk.remove(&path)?;
+        remove_name(&*self.disk, &path, &self.dir)?;
         let file = &mut self.files[at];
         let corrupt = file.corrupt + 1;
         *file = Staged { offer: file.offer.clone(), corrupt, ..Staged::default() };
@@ -370,14 +371,14 @@ impl Staged {
             self.checksum = hasher;
             return Ok(());
         }
-        disk.remove(path)
+        remove_name(disk, path, path.parent().expect("the file is in a directory"))
     }
 }
 
 /// Removes everything that was received.
 pub(crate) fn clear(disk: &dyn Disk, dir: &Path) -> Result<()> {
     for name in disk.list(dir)? {
-        disk.remove(&dir.join(name))?;
+        remove_name(disk, &dir.join(name), dir)?;
     }
     disk.sync_dir(dir)
 }

@@ -134,6 +134,7 @@ impl Scenario for OneGroup {
     type Program = Server<Self>;
 
     const NAME: &str = "run";
+    const TRIES_WINDOWS_RULES: bool = true;
 
     fn run(world: &mut Simulation) -> CheckResult {
         world.network.link_faults = link_faults(&world.swarm);

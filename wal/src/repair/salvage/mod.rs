@@ -27,14 +27,15 @@ mod rewrite;
 
 use std::path::{Path, PathBuf};
 
-use strandline_disk::Disk;
+use strandline_disk::{Disk, flush_name, flush_names};
 
-use crate::format::segment::{Segment, SegmentHeader, SegmentId};
+use crate::format::segment::{Segment, SegmentHeader, SegmentId, is_permanent};
 use crate::recovery::Tail;
 use crate::repair::check::{Check, check};
 use crate::repair::online::write_and_rename;
 use crate::segments::LOCK_FILE;
 use crate::segments::create;
+use crate::segments::replacement::settle_replacements;
 use crate::{Error, Lsn, Result};
 
 use extent::{Extent, has_records};
@@ -157,8 +158,10 @@ impl Salvage {
         lose_from: Option<Lsn>,
     ) -> Result<Salvage> {
         let _lock = disk.lock(&dir.join(LOCK_FILE))?;
+        settle_replacements(disk, dir, &disk.list(dir)?)?;
         // The renames of an interrupted attempt may be only in the page cache. The plan would treat
         // them as done, and a power cut could then undo them.
+        flush_names(disk, dir, is_permanent)?;
         disk.sync_dir(dir)?;
 
         let mut salvage = Salvage::plan(disk, dir, needed)?;
@@ -175,13 +178,14 @@ impl Salvage {
         }
         for (from, to) in &salvage.steps.set_aside {
             disk.rename(from, to)?;
+            flush_name(disk, to)?;
             disk.sync_dir(dir)?;
         }
 
         let mut chain = 0;
         for rewrite in &salvage.steps.rewrites {
             assert!(
-                salvage.backups.iter().any(|(original, _)| *original == rewrite.segment.path),
+                salvage.backups.iter().any(|(original, _)| *original == rewrite.path),
                 "a file is copied before it is replaced"
             );
             chain = rewrite.perform(disk, dir)?;
@@ -238,7 +242,7 @@ impl Salvage {
         if extent.is_new() {
             let base = extent.base.map(|base| found.parts[base].segment.id);
             let last = self.steps.rewrites.last().filter(|rewrite| rewrite.is_repacked);
-            let follows_repacked = last.is_some_and(|rewrite| Some(rewrite.segment.id) == base);
+            let follows_repacked = last.is_some_and(|rewrite| Some(rewrite.id) == base);
             let header = extent.header();
             assert!(
                 found.parts.iter().all(|part| part.header.sequence < header.sequence),

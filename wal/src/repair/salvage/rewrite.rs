@@ -12,18 +12,18 @@
 //!   get new offsets and a new hash chain.
 
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use strandline_disk::{Disk, File, OpenMode};
 
 use crate::format::frame::BLOCK_LEN;
-use crate::format::segment::{GROUPS_START, Segment, SegmentHeader};
+use crate::format::segment::{GROUPS_START, Segment, SegmentHeader, SegmentId};
 use crate::recovery::walk::{Gap, Step, Walk};
 use crate::recovery::window::Window;
 use crate::repair::check::Check;
 use crate::repair::online::{relocate, write_and_rename};
 use crate::segments::create;
-use crate::{Lsn, Result};
+use crate::{Error, Lsn, Result};
 
 /// The size of one copy operation, in bytes.
 const SLICE_LEN: usize = 1 << 20;
@@ -31,8 +31,9 @@ const SLICE_LEN: usize = 1 << 20;
 /// The plan for replacing one segment file.
 #[derive(Debug)]
 pub(super) struct Rewrite {
-    /// The old file.
-    pub segment: Segment,
+    /// The old file. A plan does not keep it open, because Windows may then refuse to replace it.
+    pub path: PathBuf,
+    pub id: SegmentId,
     /// The header of the new file. It differs from `old` only if the start of the segment is
     /// dropped.
     pub header: SegmentHeader,
@@ -54,7 +55,8 @@ impl Rewrite {
     pub(super) fn in_place(found: &Check, at: usize) -> Self {
         let part = &found.parts[at];
         Self {
-            segment: part.segment.clone(),
+            path: part.segment.path.clone(),
+            id: part.segment.id,
             header: part.header,
             old: part.header,
             end: part.end,
@@ -66,7 +68,7 @@ impl Rewrite {
     /// Durably replaces the file. If the groups are repacked, returns the hash chain after the last
     /// one, for the header of the segment that may follow.
     pub(super) fn perform(&self, disk: &dyn Disk, dir: &Path) -> Result<u64> {
-        let chain = write_and_rename(disk, &self.segment.path, |path| self.write(disk, path))?;
+        let chain = write_and_rename(disk, &self.path, |path| self.write(disk, path))?;
         disk.sync_dir(dir)?;
         Ok(chain)
     }
@@ -74,7 +76,7 @@ impl Rewrite {
     /// Writes and syncs the new file under the temporary name `path`. Returns the hash chain for
     /// `perform`.
     fn write(&self, disk: &dyn Disk, path: &Path) -> Result<u64> {
-        let old = &self.segment;
+        let old = &Segment { id: self.id, ..Segment::open_for_reading(disk, &self.path)? };
         let header = &self.header;
         let new = create::fill(disk, path, old.id, header.len, header.log_id)?;
 
@@ -133,7 +135,7 @@ impl Rewrite {
         let first = gap.first;
         let expected = format!("the group of position {first}, which was valid during planning");
         let found = "corruption; the file was not changed, so try again".into();
-        Err(self.segment.corruption(gap.offset, expected, found))
+        Err(Error::Corruption { path: self.path.clone(), offset: gap.offset, expected, found })
     }
 }
 

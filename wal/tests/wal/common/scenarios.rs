@@ -176,3 +176,38 @@ fn reading_fails(wal: &Wal, written: &Contents) -> bool {
     assert!(error.is_some() || found == *written, "records differ, but no error was reported");
     error.is_some()
 }
+
+/// Repairs an open segment with the rules of Windows, which refuse to rename over it. A fault hits
+/// each operation in turn, and a power cut follows. The log must then open and be repairable.
+pub(crate) fn repair_with_windows_rules(seed: u64) {
+    const DATA: Series = Series(|lsn| numbered(lsn, 5000));
+    let written = SimulatedDisk::new(seed);
+    written.set_windows_rules(true);
+    written.set_survival(Survival::of(500));
+    DATA.write(&open(&written, small()), 20);
+    let (path, group) = groups(&written).remove(&10).unwrap();
+    written.flip_bit(&path, (group.offset + 100) * 8);
+
+    // A short write does not apply to a rename, and stands for up to two sharing violations there.
+    let faults = [Fault::PowerCut, Fault::Kill, Fault::Eio, Fault::ShortWrite];
+    at_every_operation(&faults, 1, |injection| {
+        let disk = written.fork(seed + injection.at);
+        let wal = open(&disk, small());
+        if injection.fault == Fault::ShortWrite {
+            disk.hold_files_from(disk.operations() + injection.at, 1 + injection.at % 2);
+        }
+        let outcome = injection.run(&disk, || DATA.repair(&wal, 10..11));
+        assert!(outcome.is_ok() || injection.was_reached(), "{outcome:?}");
+        if disk.restart() == Some(Fault::Kill) {
+            drop(open(&disk, small()));
+        }
+
+        disk.power_cut();
+        let wal = open(&disk, small());
+        let repaired = DATA.repair(&wal, 10..11).unwrap();
+        assert!(outcome.is_err() || repaired.records == 0, "the repair was undone");
+        assert_eq!(DATA.read(&wal, 1).unwrap(), 20);
+        drop(wal);
+        assert!(disk.files().iter().all(|file| !file.path.to_string_lossy().contains(".replace")));
+    });
+}

@@ -295,6 +295,13 @@ fn an_interrupted_repair_is_atomic() {
     assert!(repaired > 0);
 }
 
+#[test]
+fn an_interrupted_repair_is_atomic_with_the_rules_of_windows() {
+    for seed in 0..extent(1, 5) {
+        scenarios::repair_with_windows_rules(100 * seed);
+    }
+}
+
 /// Regression test: after the last group's header became corrupt, the scrub lost its place and
 /// reported all later records as corrupt.
 #[test]

@@ -596,7 +596,7 @@ impl LogRepair {
                 core.log().note_failed_read();
             }
             // The corruption stays known, so a later tick fetches the range again.
-            Err(error) if error.is_full() => {}
+            Err(error) if error.is_full() || error.is_in_use() => {}
             Err(error) => return Err(error.into()),
         }
 

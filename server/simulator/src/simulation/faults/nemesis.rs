@@ -298,6 +298,8 @@ pub(crate) impl Simulation {
         let node = self.node(id);
         node.disk.fail_at(node.disk.operations() + ahead, fault);
         if class == FaultClass::FailedOperations {
+            // With the rules of Windows, up to three sharing violations follow.
+            node.disk.hold_files_from(node.disk.operations() + ahead, ahead % 4);
             self.stats.failed_operations += 1;
             // Data dropped by a failed fsync is only noticed after a power cut.
             if cut_follows {
