@@ -7,7 +7,6 @@ use std::fs;
 use std::path::PathBuf;
 
 use clap::Args;
-use rustix::process::{Resource, getrlimit};
 use serde_json::{Value, json};
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::{out, outln};
@@ -70,11 +69,11 @@ fn examine(args: &DoctorArgs) -> Result<Report> {
     directory.map_err(Error::path("examine", &args.dir))?;
 
     let read: memory::Read = |path| fs::read_to_string(path);
-    let limit = getrlimit(Resource::Nofile);
+    let (descriptors, descriptors_hard) = strandline_disk::platform::descriptor_limits();
     Ok(Report {
         disk: probe(&args.dir)?,
-        descriptors: limit.current,
-        descriptors_hard: limit.maximum,
+        descriptors,
+        descriptors_hard,
         memory_available: memory::left(read),
         memory_max: memory::cgroup_limit(read),
         processors: std::thread::available_parallelism().map_or(1, usize::from),

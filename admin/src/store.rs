@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use rustix::fs::FlockOperation;
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::{out, outln, quoted};
 use strandline_disk::{Disk, RealDisk, SyncMethod, admin_program};
@@ -326,12 +325,10 @@ fn lock(path: &Path) -> Result<Option<fs::File>> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(Error::path("open", path)(error)),
     };
-    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared) {
-        Ok(()) => Ok(Some(file)),
-        Err(rustix::io::Errno::WOULDBLOCK) => {
-            Err(Error::Log(strandline_wal::Error::Locked { path: path.into() }))
-        }
-        Err(error) => Err(Error::path("lock", path)(error.into())),
+    match strandline_disk::platform::try_lock_shared(&file) {
+        Ok(true) => Ok(Some(file)),
+        Ok(false) => Err(Error::Log(strandline_wal::Error::Locked { path: path.into() })),
+        Err(error) => Err(Error::path("lock", path)(error)),
     }
 }
 

@@ -120,7 +120,8 @@ pub(crate) fn verify_store(
     }
 
     // `repair` tells by a file's path whether the log may be the only good copy of the tables.
-    let resolved = store.dir().canonicalize().map_err(Error::path("resolve", store.dir()))?;
+    let resolved = strandline_disk::platform::canonicalize(store.dir())
+        .map_err(Error::path("resolve", store.dir()))?;
     for corruption in &mut report.other_corruptions {
         corruption.rebase(&resolved, store.dir());
     }
@@ -387,7 +388,7 @@ mod tests {
     use super::*;
     use crate::Library;
     use std::fs;
-    use std::os::unix::fs::FileExt;
+    use std::io::{Read, Seek, SeekFrom, Write};
     use strandline_engine::{Engine, EngineOptions, KeyspaceId, state_dir};
     use tempfile::TempDir;
 
@@ -449,8 +450,9 @@ mod tests {
             .path();
         let file = fs::File::options().read(true).write(true).open(path).unwrap();
         let mut byte = [0];
-        file.read_exact_at(&mut byte, offset).unwrap();
-        file.write_all_at(&[byte[0] ^ 0x10], offset).unwrap();
+        (&file).seek(SeekFrom::Start(offset)).and_then(|_| (&file).read_exact(&mut byte)).unwrap();
+        byte[0] ^= 0x10;
+        (&file).seek(SeekFrom::Start(offset)).and_then(|_| (&file).write_all(&byte)).unwrap();
     }
 
     #[test]

@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicI32, Ordering::Relaxed};
 
-use libc::{SIGHUP, SIGINT, SIGTERM};
+use libc::{SIGINT, SIGTERM};
 
 use crate::error::{Error, Result};
 
@@ -14,11 +14,14 @@ use crate::error::{Error, Result};
 static FIRST_SIGNAL: AtomicI32 = AtomicI32::new(NO_SIGNAL);
 const NO_SIGNAL: i32 = 0;
 
+/// Every Unix uses this number, and Windows has no such signal.
+const SIGHUP: i32 = 1;
+
 /// Installs the signal handlers.
 pub fn watch() -> Result<()> {
     for signal in [SIGINT, SIGTERM, SIGHUP] {
         // `nohup` starts a program with SIGHUP ignored, and installing a handler would undo that.
-        if signal == SIGHUP && ignores_hangup() {
+        if signal == SIGHUP && (cfg!(windows) || ignores_hangup()) {
             continue;
         }
 

@@ -7,10 +7,9 @@ pub mod error;
 mod exit_codes;
 pub mod interrupt;
 pub mod output;
+pub mod process;
 pub mod report;
 
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -24,18 +23,26 @@ use error::{Error, Result};
 /// Its name contains `purpose`, which identifies a directory left behind by SIGKILL.
 pub fn temp_dir(parent: Option<&Path>, purpose: &str) -> Result<TempDir> {
     let parent = parent.map_or_else(std::env::temp_dir, Path::to_path_buf);
-    tempfile::Builder::new()
+    builder_with_mode(0o700)
         .prefix(&format!("strandline-{purpose}-"))
-        .permissions(Permissions::from_mode(0o700))
         .tempdir_in(&parent)
         .map_err(Error::path("create a directory in", &parent))
 }
 
+/// Prepares a temporary file or directory. On Windows, it inherits the access list of its parent.
+#[cfg_attr(windows, expect(unused_mut, unused_variables))]
+fn builder_with_mode<'a>(mode: u32) -> tempfile::Builder<'a, 'a> {
+    let mut builder = tempfile::Builder::new();
+    #[cfg(unix)]
+    builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(mode));
+    builder
+}
+
 /// Returns the free bytes in `dir`, or `None` if its file system reports no size, like LazyFS.
 pub fn free_space(dir: &Path) -> Result<Option<u64>> {
-    let found = rustix::fs::statvfs(dir).map_err(std::io::Error::from);
+    let found = strandline_disk::platform::volume(dir);
     let found = found.map_err(Error::path("find the free space of", dir))?;
-    Ok((found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize)))
+    Ok((found.total > 0).then_some(found.available))
 }
 
 /// Refuses to start work that needs `bytes` in `dir` if its file system is known to have less.
@@ -75,6 +82,12 @@ pub fn program() -> Result<PathBuf> {
 /// Returns `path` as a single shell word, for a command that is suggested to the user.
 pub fn quoted(path: &Path) -> String {
     let text = path.to_string_lossy();
+    // The shells of Windows take a backslash literally, and a path there has no double quotes.
+    if cfg!(windows) {
+        let is_plain = text.chars().all(|one| one.is_alphanumeric() || r"\/:._-".contains(one));
+        return if is_plain { text.into_owned() } else { format!("\"{text}\"") };
+    }
+
     // Only a zero byte cannot be quoted, and no argument of a program contains one.
     shlex::try_quote(&text).unwrap_or_default().into_owned()
 }

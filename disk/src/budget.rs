@@ -85,8 +85,8 @@ impl IoBudget {
         static DEVICES: Mutex<BTreeMap<u64, Weak<IoBudget>>> = Mutex::new(BTreeMap::new());
 
         let dir = std::path::absolute(dir).unwrap_or_default();
-        let existing = dir.ancestors().find_map(|dir| std::fs::metadata(dir).ok());
-        let device = existing.as_ref().map_or(0, std::os::unix::fs::MetadataExt::dev);
+        let device = dir.ancestors().find_map(|dir| crate::platform::device_of(dir).ok());
+        let device = device.unwrap_or(0);
 
         let mut devices = DEVICES.lock().unwrap_or_else(PoisonError::into_inner);
         devices.retain(|_, budget| budget.strong_count() > 0);

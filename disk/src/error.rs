@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-use rustix::io::Errno;
+use crate::platform;
 
 /// The result of an operation on a log or a disk.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -269,15 +269,7 @@ impl Error {
     pub fn is_unreadable(&self) -> bool {
         let Error::Io { operation, source, .. } = self else { return false };
         matches!(*operation, "open" | "stat" | "read")
-            && source.raw_os_error().map(Errno::from_raw_os_error).is_some_and(|errno| {
-                // Linux file systems report corrupt metadata as `EUCLEAN`.
-                #[cfg(target_os = "linux")]
-                if errno == Errno::UCLEAN {
-                    return true;
-                }
-                // Media errors of the block layer, and checksum failures of file systems.
-                matches!(errno, Errno::IO | Errno::NODATA | Errno::ILSEQ | Errno::BADMSG)
-            })
+            && platform::is_among(source, platform::UNREADABLE)
     }
 
     /// Whether a rename or a removal was refused because a file is open, as on Windows. Nothing has
@@ -297,7 +289,7 @@ impl Error {
     /// Whether the process has reached its limit on open files.
     pub(crate) fn is_out_of_descriptors(&self) -> bool {
         let Error::Io { source, .. } = self else { return false };
-        Errno::from_io_error(source) == Some(Errno::MFILE)
+        source.raw_os_error() == Some(platform::TOO_MANY_FILES)
     }
 
     fn io_advice(&self) -> String {
@@ -305,6 +297,11 @@ impl Error {
             format!("; the data there cannot be read, so {}", repair_advice())
         } else if self.is_out_of_descriptors() {
             "; raise the limit on open files (`ulimit -n`, or `LimitNOFILE=` of a systemd service)"
+                .into()
+        } else if matches!(self, Error::Io { source, .. } if platform::is_among(source, platform::HELD))
+        {
+            "; close the program that holds the file, or exclude the directory from the virus \
+             scanner"
                 .into()
         } else {
             String::new()

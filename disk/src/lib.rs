@@ -52,10 +52,11 @@ use std::any::Any;
 use std::fmt;
 use std::io;
 use std::ops::Range;
-use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+
+use rustix::fd::BorrowedFd;
 
 mod atomic_file;
 #[doc(hidden)]
@@ -68,7 +69,8 @@ mod error;
 #[doc(hidden)]
 pub mod memory;
 mod parallel;
-mod platform;
+#[doc(hidden)]
+pub mod platform;
 pub mod pool;
 #[doc(hidden)]
 pub mod random;
@@ -89,7 +91,7 @@ pub use error::{Error, Result};
 pub use error::{STORE_ADMIN, admin_program, set_admin_program};
 pub use parallel::parallel_map;
 pub use platform::is_portable;
-pub use read::{ReadRequest, read_together, twice};
+pub use read::{ReadRequest, addressable_len, read_together, twice};
 pub use real::RealDisk;
 pub use real::immutable::descriptors::{
     descriptor_share, give_back_descriptors_after, keep_to_descriptor_share,

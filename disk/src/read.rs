@@ -74,3 +74,26 @@ pub fn twice<T>(mut read: impl FnMut() -> Result<T>) -> Result<T> {
         other => other,
     }
 }
+
+/// Converts the length of the file at `path`, for a reader that uses `usize` for its offsets.
+///
+/// ```
+/// use strandline_disk::addressable_len;
+///
+/// assert_eq!(addressable_len("table".as_ref(), 4096)?, 4096);
+/// assert!(addressable_len("table".as_ref(), u64::MAX).is_err());
+/// # Ok::<(), strandline_disk::Error>(())
+/// ```
+///
+/// # Errors
+///
+/// [`Error::Io`](crate::Error::Io) of kind `FileTooLarge` if the file is larger than any buffer can
+/// be, which is 2 GiB in a 32-bit program. Such a file is not corrupt, and must not be repaired.
+pub fn addressable_len(path: &std::path::Path, len: u64) -> Result<usize> {
+    isize::try_from(len).map(isize::cast_unsigned).map_err(|_| {
+        let reason =
+            format!("its {len} bytes are too many for this program; open it with a 64-bit one");
+        let source = std::io::Error::new(std::io::ErrorKind::FileTooLarge, reason);
+        crate::io_error("open", path, 0, source)
+    })
+}

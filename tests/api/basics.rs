@@ -109,6 +109,7 @@ fn a_read_only_store_replays_its_log_and_changes_no_file() {
 
 #[test]
 #[allow(unsafe_code)]
+#[cfg(unix)] // Windows has no fork.
 fn a_forked_child_gets_an_error_and_leaves_the_store_alone() {
     let (dir, db) = open();
     db.put("before", "").unwrap();

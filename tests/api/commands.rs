@@ -4,7 +4,7 @@
 //! defines the test machine `Counter`.
 
 use std::hash::{BuildHasher, RandomState};
-use std::os::unix::fs::FileExt;
+use std::io::Write;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, mpsc};
@@ -476,7 +476,7 @@ fn a_command_that_meets_a_corrupt_table_runs_on_another_node() {
     let is_table = |path: &PathBuf| path.extension() == Some("table".as_ref());
     for table in crate::contents(&cluster.dir(1)).into_keys().filter(is_table) {
         let file = std::fs::File::options().write(true).open(table).unwrap();
-        file.write_all_at(&vec![0xff; file.metadata().unwrap().len() as usize], 0).unwrap();
+        (&file).write_all(&vec![0xff; file.metadata().unwrap().len() as usize]).unwrap();
     }
     assert_eq!(counters[1].execute(&Op::Add).unwrap().0, 42);
     assert!(impairment_of(&nodes[1], 1).contains("storage"));

@@ -1,7 +1,7 @@
 //! Tests corruption of the WAL and of the journal of unsynced writes. It must be reported, also by
 //! a read-only store (a *reader*), unless it hits only data that is no longer needed.
 
-use std::os::unix::fs::FileExt;
+use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -40,7 +40,8 @@ fn erase_header(dir: &Path, key: &str) {
 
     let (path, offset) = found.unwrap();
     let file = std::fs::File::options().write(true).open(path).unwrap();
-    file.write_all_at(&[0; 512], offset).unwrap();
+    (&file).seek(SeekFrom::Start(offset)).unwrap();
+    (&file).write_all(&[0; 512]).unwrap();
     file.sync_all().unwrap();
 }
 

@@ -3,6 +3,7 @@
 use strandline::{Db, Error};
 
 #[test]
+#[cfg_attr(windows, ignore = "NTFS cannot rename or remove a directory with an open file")]
 fn sync_and_close_report_a_directory_that_was_just_moved_away() {
     let parent = tempfile::tempdir().unwrap();
     let db = Db::open(parent.path().join("data")).unwrap();
@@ -42,6 +43,7 @@ fn a_store_with_a_relative_path_survives_a_change_of_directory() {
 }
 
 #[test]
+#[cfg(unix)] // Windows has no table of mounts.
 fn the_statistics_warn_about_a_store_or_a_wal_in_memory() {
     let Some(memory) =
         tempfile::tempdir_in("/dev/shm").ok().filter(|_| !strandline_disk::is_portable())

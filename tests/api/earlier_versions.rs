@@ -106,6 +106,11 @@ fn tar(dir: &Path, mode: &str, archive: &Path, rest: &[&str]) {
 /// Unpacks the archive of every version.
 fn releases() -> Vec<TempDir> {
     let mut dirs = Vec::new();
+    if cfg!(windows) && Command::new("tar").arg("--version").output().is_err() {
+        eprintln!("skipped: the stores of earlier versions, because Wine has no tar");
+        return dirs;
+    }
+
     for archive in std::fs::read_dir(testdata()).unwrap() {
         let dir = tempfile::tempdir().unwrap();
         tar(dir.path(), "-xzf", &archive.unwrap().path(), &[]);

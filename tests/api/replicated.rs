@@ -296,6 +296,7 @@ fn a_feed_without_a_leader_says_so_and_then_continues() {
 
 /// Real threads flush, compact and apply while the snapshot is sent, unlike in the simulator.
 #[test]
+#[cfg(unix)] // On Windows, creating a symbolic link needs a privilege.
 fn a_node_that_needs_a_snapshot_converges_while_writes_continue() {
     let cluster = Cluster::new(3);
     let open = |id| {

@@ -1,9 +1,8 @@
 //! The disk space and the descriptors that stores take.
 
 use std::path::Path;
-use std::process::Command;
 
-use strandline::{Db, Position};
+use strandline::Db;
 use strandline_disk::simulated::Random;
 
 use crate::contents;
@@ -45,10 +44,11 @@ fn a_closed_store_takes_little_more_space_than_its_data() {
 /// process, so the test runs itself in another one.
 #[test]
 #[ignore = "slow"]
+#[cfg(unix)] // Windows has no limit that a test could lower.
 fn a_hundred_small_stores_fit_in_1024_descriptors() {
     const IS_LIMITED: &str = "STRANDLINE_TEST_IS_LIMITED";
     if std::env::var_os(IS_LIMITED).is_none() {
-        let mut command = Command::new("sh");
+        let mut command = std::process::Command::new("sh");
         command
             .args(["-c", "ulimit -n 256 && exec \"$0\" --include-ignored a_hundred_small_stores"]);
         let output = command.arg(std::env::current_exe().unwrap()).env(IS_LIMITED, "1").output();
@@ -70,7 +70,7 @@ fn a_hundred_small_stores_fit_in_1024_descriptors() {
 
     for db in &stores {
         // The feed reads the segments that have given up their descriptors.
-        let mut feed = db.changes(Position::START).unwrap();
+        let mut feed = db.changes(strandline::Position::START).unwrap();
         assert_eq!(std::iter::from_fn(|| feed.try_next().unwrap()).count(), 20);
     }
 }

@@ -90,6 +90,7 @@ fn a_corrupt_table_is_restored_with_everything_else() {
 
 /// Restoring a backup would lose later writes, so rebuilding the tables is preferred.
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn tables_are_rebuilt_from_a_complete_log() {
     let dir = store();
     corrupt_table(dir.path());
@@ -104,6 +105,7 @@ fn tables_are_rebuilt_from_a_complete_log() {
 
 /// The disk reports a missing table under its resolved path, and not under the one that was given.
 #[test]
+#[cfg(unix)] // On Windows, creating a symbolic link needs a privilege.
 fn a_missing_table_protects_the_log_under_any_name_of_the_directory() {
     let dir = store();
     let db = open(dir.path());
@@ -124,6 +126,7 @@ fn a_missing_table_protects_the_log_under_any_name_of_the_directory() {
 
 /// The log may hold the only good copy of the data in a corrupt table.
 #[test]
+#[cfg_attr(windows, ignore = "it needs a Unix shell")]
 fn the_log_is_untouched_while_a_table_is_corrupt() {
     let dir = store();
     let db = open(dir.path());

@@ -1,18 +1,16 @@
 //! The program as a whole, and the directories that it refuses.
 
 use std::fs;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 
 use serde_json::Value;
-use strandline::{Db, Durability};
+use strandline::Db;
 use strandline_disk::{Disk, RealDisk};
 use strandline_engine::{Engine, EngineOptions, RESTORING_FILE, state_dir};
 use tempfile::TempDir;
 
-use crate::{assert_exit, binary, contents, run};
+use crate::{assert_exit, contents, run};
 
 /// Creates a closed store of the library with one table.
 fn store() -> TempDir {
@@ -70,13 +68,17 @@ fn an_open_store_and_an_unfinished_restore_are_refused() {
 }
 
 #[test]
+#[cfg(unix)] // It needs the modes and the users of Unix.
 fn a_store_without_write_permission_can_be_checked() {
+    use std::os::unix::process::CommandExt;
+    use std::process::Command;
+
     const NOBODY: u32 = 65534;
 
     // Root may write any file. Another user may be unable to reach the program where it was built.
     let dir = store();
     let program = dir.path().join("store-admin");
-    let copied = Command::new("cp").arg(binary().get_program()).arg(&program).status();
+    let copied = Command::new("cp").arg(crate::binary().get_program()).arg(&program).status();
     assert!(copied.unwrap().success());
     let chmod = |mode| Command::new("chmod").args(["-R", mode]).arg(dir.path()).status().unwrap();
     assert!(chmod("a+rX,a-w").success());
@@ -144,7 +146,7 @@ fn a_table_with_zstd_names_the_build_that_reads_it() {
 fn a_journal_that_prevents_a_start_is_reported() {
     let dir = store();
     let live = TempDir::new().unwrap();
-    let db = Db::options().durability(Durability::Memory).open(&live).unwrap();
+    let db = Db::options().durability(strandline::Durability::Memory).open(&live).unwrap();
     for number in 0..20 {
         db.put(format!("key{number}"), "unsynced").unwrap();
     }

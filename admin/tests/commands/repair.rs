@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::FileExt;
+use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
@@ -58,7 +58,8 @@ fn segments(dir: &Path) -> Vec<PathBuf> {
 
 fn corrupt(path: &Path, offset: u64, len: usize) {
     let file = fs::File::options().write(true).open(path).unwrap();
-    file.write_all_at(&vec![0xa5; len], offset).unwrap();
+    (&file).seek(SeekFrom::Start(offset)).unwrap();
+    (&file).write_all(&vec![0xa5; len]).unwrap();
 }
 
 /// Runs a subcommand with `--json` and returns its exit code and output.

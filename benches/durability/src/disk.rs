@@ -7,7 +7,6 @@
 //! more writes at once than the WAL would give it. The comparisons with other stores also measure
 //! the raw disk with [`RawFile`].
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -48,7 +47,11 @@ pub fn allocated_bytes(dir: &Path) -> std::io::Result<u64> {
         total += match entry.metadata() {
             Ok(metadata) if metadata.is_dir() => allocated_bytes(&entry.path())?,
             // `stat` counts blocks of 512 bytes, whatever the file system's block size.
-            Ok(metadata) => metadata.blocks() * 512,
+            #[cfg(unix)]
+            Ok(metadata) => std::os::unix::fs::MetadataExt::blocks(&metadata) * 512,
+            // A file on Windows has no holes, unless its program asks for them.
+            #[cfg(windows)]
+            Ok(metadata) => metadata.len(),
             // A compaction can delete a file between the listing and this call.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
             Err(error) => return Err(error),

@@ -256,9 +256,9 @@ fn explain_parent(error: Error) -> Error {
 }
 
 fn free_bytes(dir: &Path) -> Result<u64> {
-    let found = rustix::fs::statvfs(dir).map_err(std::io::Error::from);
+    let found = strandline_disk::platform::volume(dir);
     let found = found.map_err(Error::path("find the free space of", dir))?;
-    Ok(found.f_bavail.saturating_mul(found.f_frsize))
+    Ok(found.available)
 }
 
 fn needs_inspection(error: &Error) -> bool {
@@ -315,6 +315,7 @@ mod tests {
     /// Regression: Ctrl-C did nothing while the disk hung.
     #[test]
     #[ignore = "slow"]
+    #[cfg(unix)] // Windows has no signals.
     fn an_interrupt_ends_a_run_that_hangs() {
         const PARENT: &str = "STRANDLINE_TEST_HUNG_RUN";
         if let Some(parent) = std::env::var_os(PARENT) {

@@ -1,8 +1,6 @@
 //! Runs the benchmark as a program of its own. No test asserts a time.
 
-use std::io::Write;
-use std::os::unix::process::ExitStatusExt;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use strandline_cli_common::report::ReportFile;
 
@@ -102,6 +100,7 @@ fn the_internal_writer_refuses_a_directory_of_the_user() {
 }
 
 #[test]
+#[cfg(unix)] // On Windows, creating a symbolic link needs a privilege.
 fn a_mistake_is_refused_before_the_run_with_advice_and_changes_nothing() {
     let temp = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink("missing", temp.path().join("link")).unwrap();
@@ -145,7 +144,12 @@ fn a_report_replaces_a_report_but_not_a_file_that_appears_during_the_run() {
 }
 
 #[test]
+#[cfg(unix)] // Windows has no signals.
 fn a_signal_ends_the_wait_for_a_baseline() {
+    use std::io::Write;
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::Stdio;
+
     const SIGTERM: i32 = 15;
     let mut command = Command::new(env!("CARGO_BIN_EXE_durability-bench"));
     command.args(["--baseline", "/dev/stdin"]).stdin(Stdio::piped());

@@ -3,8 +3,8 @@
 #![cfg(feature = "replicated")]
 #![expect(clippy::unwrap_used, reason = "the helpers of tests may panic")]
 
+use std::io::Write;
 use std::net::TcpListener;
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering::Relaxed};
@@ -27,8 +27,8 @@ impl Lab {
         std::fs::create_dir(temp.path().join("data")).unwrap();
         for name in ["secret", "other-secret"] {
             let path = temp.path().join(name);
-            std::fs::write(&path, name.repeat(4)).unwrap();
-            std::fs::set_permissions(path, PermissionsExt::from_mode(0o600)).unwrap();
+            let mut file = strandline_disk::platform::create_private_file(&path).unwrap();
+            file.write_all(name.repeat(4).as_bytes()).unwrap();
         }
         Lab { temp, nodes: [(); 3].map(|()| free_address()) }
     }
@@ -164,6 +164,7 @@ fn a_first_node_that_cannot_listen_says_so() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows has no signals")]
 fn a_caller_with_another_secret_is_refused_and_does_not_end_the_wait() {
     let lab = Lab::new();
     let second = lab.start_node(1, "--secret-file secret");
@@ -203,6 +204,7 @@ fn a_mistake_in_the_nodes_is_refused() {
 
 #[test]
 #[ignore = "slow"]
+#[cfg(unix)] // Windows has no signals.
 fn an_interrupt_or_a_kill_leaves_no_process_and_no_directory() {
     for signal in ["INT", "KILL"] {
         let lab = Lab::new();

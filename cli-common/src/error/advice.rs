@@ -4,12 +4,10 @@
 //! when the error is printed.
 
 use std::error::Error;
-use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-
-use crate::quoted;
+#[cfg(unix)]
+use std::{fs, fs::Metadata, os::unix::fs::MetadataExt};
 
 /// Returns advice for a WAL error, or for an error caused by one. Returns an empty string if there
 /// is none.
@@ -18,13 +16,14 @@ pub fn advice_on(error: &(dyn Error + 'static)) -> String {
     let refused = causes.find_map(|error| match error.downcast_ref() {
         // The data directory is the first directory that a store creates, so it is the one that
         // could not be created.
+        #[cfg(unix)]
         Some(strandline_wal::Error::Io { operation: "create directory", path, source, .. })
             if source.kind() == ErrorKind::PermissionDenied =>
         {
             let user = rustix::process::geteuid().as_raw();
             Some(format!(
                 "; create it for this user: `sudo install -d -o {user} {}`, and start again",
-                quoted(path)
+                crate::quoted(path)
             ))
         }
         Some(strandline_wal::Error::Io { path, source, .. }) => Some(advice(path, source)),
@@ -45,11 +44,23 @@ const READ_ONLY: &str = "; the file system is read-only; unless it was mounted t
 /// Returns advice for an error on `path`, or an empty string if there is none.
 pub fn advice(path: &Path, error: &io::Error) -> String {
     match error.kind() {
-        ErrorKind::PermissionDenied => {}
-        ErrorKind::ReadOnlyFilesystem => return READ_ONLY.into(),
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => return DISK_FULL.into(),
-        _ => return String::new(),
+        ErrorKind::PermissionDenied => denial_advice(path),
+        ErrorKind::ReadOnlyFilesystem => READ_ONLY.into(),
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => DISK_FULL.into(),
+        _ => String::new(),
     }
+}
+
+#[cfg(windows)]
+fn denial_advice(path: &Path) -> String {
+    format!(
+        "; check who has access with `icacls {}`, and that no other program has it open",
+        crate::quoted(path)
+    )
+}
+
+#[cfg(unix)]
+fn denial_advice(path: &Path) -> String {
     // The path may not exist yet or may be in an unreadable directory, so use its nearest
     // accessible ancestor.
     let found = path.ancestors().find_map(|path| {
@@ -61,9 +72,12 @@ pub fn advice(path: &Path, error: &io::Error) -> String {
 }
 
 /// The mode bits that the owner needs on a file and on a directory.
+#[cfg(unix)]
 const OWNER_FILE: u32 = 0o600;
+#[cfg(unix)]
 const OWNER_DIR: u32 = 0o700;
 
+#[cfg(unix)]
 fn permission_advice(user: u32, path: &Path, metadata: &Metadata) -> String {
     let owner = metadata.uid();
     let mode = metadata.mode() & 0o7777;
@@ -90,6 +104,8 @@ fn permission_advice(user: u32, path: &Path, metadata: &Metadata) -> String {
     )
 }
 
+// The advice on Windows does not depend on users and modes.
+#[cfg(unix)]
 #[cfg(test)]
 mod tests {
     use super::*;

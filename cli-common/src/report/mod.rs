@@ -34,9 +34,8 @@ impl ReportFile {
         }
 
         // A temporary file is private by default. A report gets the usual mode, less the umask.
-        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o666);
         // Use the same directory, because a rename cannot cross file systems.
-        let file = tempfile::Builder::new().permissions(mode).tempfile_in(path.with_file_name(""));
+        let file = crate::builder_with_mode(0o666).tempfile_in(path.with_file_name(""));
         let refused = |source| Error::Path { operation: "create", path: path.into(), source };
         Ok(ReportFile { file: file.map_err(refused)?, path: path.into() })
     }

@@ -16,14 +16,17 @@ use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{AtFlags, FallocateFlags, IFlags, Mode, OFlags, StatxFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
-pub(crate) use rustix::fs::{fdatasync, fsync};
-
 use super::{DirectAlignment, Location};
 use crate::SyncMethod;
 
 /// Returns the sync method for a disk on which no method can be tried or none gains anything.
 pub(crate) fn fallback_sync_method() -> SyncMethod {
     SyncMethod::BufferedFdatasync
+}
+
+/// Makes the data of a file durable, with the metadata that is needed to read it.
+pub(crate) fn fdatasync(file: &File) -> io::Result<()> {
+    Ok(rustix::fs::fdatasync(file)?)
 }
 
 /// The magic number of btrfs in `statfs(2)`.
@@ -35,10 +38,10 @@ const IGNORING_WRITE_BACK: [u64; 2] = [0x2fc1_2fc1, 0x794c_7630];
 
 /// Starts the write-back of `range`, and waits for that of the bytes before it. Fails with `NOSYS`
 /// if the system cannot do that.
-pub(crate) fn write_back(file: &File, range: Range<u64>) -> Result<(), Errno> {
+pub(crate) fn write_back(file: &File, range: Range<u64>) -> io::Result<()> {
     let magic = rustix::fs::fstatfs(file)?.f_type;
     if u64::try_from(magic).is_ok_and(|magic| IGNORING_WRITE_BACK.contains(&magic)) {
-        return Err(Errno::NOSYS);
+        return Err(Errno::NOSYS.into());
     }
 
     // Start the write-back of the new range before waiting for the earlier bytes, so that the
@@ -49,7 +52,7 @@ pub(crate) fn write_back(file: &File, range: Range<u64>) -> Result<(), Errno> {
 }
 
 #[allow(unsafe_code, reason = "rustix does not offer this system call")]
-fn sync_file_range(file: &File, range: Range<u64>, flags: libc::c_uint) -> Result<(), Errno> {
+fn sync_file_range(file: &File, range: Range<u64>, flags: libc::c_uint) -> io::Result<()> {
     // The kernel takes a length of 0 to mean the rest of the file.
     if range.is_empty() {
         return Ok(());
@@ -61,12 +64,12 @@ fn sync_file_range(file: &File, range: Range<u64>, flags: libc::c_uint) -> Resul
     if unsafe { libc::sync_file_range(file.as_raw_fd(), offset, len, flags) } == 0 {
         return Ok(());
     }
-    Err(Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO))
+    Err(io::Error::last_os_error())
 }
 
 /// Reserves the first `len` bytes of a file.
-pub(crate) fn fallocate(file: &File, len: u64) -> Result<(), Errno> {
-    rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len)
+pub(crate) fn fallocate(file: &File, len: u64) -> io::Result<()> {
+    Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len)?)
 }
 
 /// Makes `options` open files with `O_DIRECT`.
@@ -75,7 +78,7 @@ pub(crate) fn bypass_page_cache(options: &mut OpenOptions) {
 }
 
 /// Asks the kernel for the alignment of direct I/O on an open file.
-pub(crate) fn direct_alignment(file: impl AsFd) -> DirectAlignment {
+pub(crate) fn direct_alignment(file: &File) -> DirectAlignment {
     let Ok(facts) = rustix::fs::statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN) else {
         return DirectAlignment::Unknown;
     };

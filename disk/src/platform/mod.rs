@@ -1,23 +1,65 @@
 //! The system calls that differ between operating systems.
 //!
-//! Both backends export the same functions. Linux uses its own backend, and every other Unix uses
-//! the portable one. Tests can select the portable backend on Linux too; see [`is_portable`].
+//! | module | contents |
+//! |---|---|
+//! | `unix`, `windows` | files, directories, locks and error numbers; both export the same items |
+//! | `linux`, `portable` | the two *backends* for what only Linux can do, such as direct I/O |
+//! | `fork` | keeps the child of a `fork` away from the stores of its parent |
+//!
+//! 64-bit Linux uses its own backend, and every other system uses the portable one. Tests can
+//! select the portable backend on Linux too; see [`is_portable`].
+//!
+//! The public items are for the other crates of Strandline, and may change in any release.
 
-#[cfg(target_os = "linux")]
+#[cfg(unix)]
+pub mod fork;
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
 mod linux;
 mod portable;
+#[cfg(unix)]
+mod unix;
+#[cfg(windows)]
+mod windows;
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::ops::Range;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
+use std::time::SystemTime;
 
 use memmap2::MmapMut;
-use rustix::io::Errno;
+use rustix::fd::{AsFd, BorrowedFd};
 
+#[cfg(unix)]
+pub use self::unix::*;
+#[cfg(windows)]
+pub use self::windows::*;
 use crate::SyncMethod;
+
+/// Identifies a file or directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Identity {
+    device: u64,
+    inode: u64,
+    /// The creation time, because file systems reuse the number of a removed inode at once.
+    created: Option<SystemTime>,
+}
+
+/// Returns the number of the file system that holds `path`.
+pub fn device_of(path: &Path) -> io::Result<u64> {
+    Ok(identity_at(path)?.device)
+}
+
+/// Creates a new file for reading and writing that only its owner can access.
+pub fn create_private_file(path: &Path) -> io::Result<File> {
+    create_with(File::options().read(true).write(true), path)
+}
+
+/// Returns whether `error` has one of these numbers.
+pub(crate) fn is_among(error: &io::Error, numbers: &[i32]) -> bool {
+    error.raw_os_error().is_some_and(|number| numbers.contains(&number))
+}
 
 /// Returns whether this process avoids the system calls that only Linux has.
 ///
@@ -28,14 +70,15 @@ pub fn is_portable() -> bool {
     static IS_REQUESTED: LazyLock<bool> =
         LazyLock::new(|| std::env::var_os("STRANDLINE_TEST_PORTABLE").is_some());
 
-    !cfg!(target_os = "linux") || (cfg!(debug_assertions) && *IS_REQUESTED)
+    !cfg!(all(target_os = "linux", target_pointer_width = "64"))
+        || (cfg!(debug_assertions) && *IS_REQUESTED)
 }
 
 /// Defines functions that call the function of the same name in the selected backend.
 macro_rules! forward {
     ($(fn $name:ident($($argument:ident: $kind:ty),*) $(-> $result:ty)?;)*) => {$(
         pub(crate) fn $name($($argument: $kind),*) $(-> $result)? {
-            #[cfg(target_os = "linux")]
+            #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
             if !is_portable() {
                 return linux::$name($($argument),*);
             }
@@ -46,12 +89,11 @@ macro_rules! forward {
 
 forward! {
     fn fallback_sync_method() -> SyncMethod;
-    fn fsync(file: impl AsFd) -> Result<(), Errno>;
-    fn fdatasync(file: impl AsFd) -> Result<(), Errno>;
-    fn write_back(file: &File, range: Range<u64>) -> Result<(), Errno>;
-    fn fallocate(file: &File, len: u64) -> Result<(), Errno>;
+    fn fdatasync(file: &File) -> io::Result<()>;
+    fn write_back(file: &File, range: Range<u64>) -> io::Result<()>;
+    fn fallocate(file: &File, len: u64) -> io::Result<()>;
     fn bypass_page_cache(options: &mut OpenOptions);
-    fn direct_alignment(file: impl AsFd) -> DirectAlignment;
+    fn direct_alignment(file: &File) -> DirectAlignment;
     fn disable_copy_on_write(file: &File);
     fn file_system_magic(dir: &Path) -> Option<u64>;
     fn device_directory(dir: &Path) -> Option<PathBuf>;
@@ -65,14 +107,14 @@ forward! {
 /// A descriptor through which a thread wakes an event loop.
 #[derive(Debug)]
 pub(crate) enum Notifier {
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
     Linux(linux::Notifier),
     Portable(portable::Notifier),
 }
 
 impl Notifier {
     pub(crate) fn new() -> io::Result<Self> {
-        #[cfg(target_os = "linux")]
+        #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
         if !is_portable() {
             return linux::Notifier::new().map(Self::Linux);
         }
@@ -82,7 +124,7 @@ impl Notifier {
     /// Makes the descriptor readable.
     pub(crate) fn notify(&self) {
         match self {
-            #[cfg(target_os = "linux")]
+            #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
             Self::Linux(notifier) => notifier.notify(),
             Self::Portable(notifier) => notifier.notify(),
         }
@@ -91,7 +133,7 @@ impl Notifier {
     /// Makes the descriptor unreadable.
     pub(crate) fn reset(&self) {
         match self {
-            #[cfg(target_os = "linux")]
+            #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
             Self::Linux(notifier) => notifier.reset(),
             Self::Portable(notifier) => notifier.reset(),
         }
@@ -101,7 +143,7 @@ impl Notifier {
 impl AsFd for Notifier {
     fn as_fd(&self) -> BorrowedFd<'_> {
         match self {
-            #[cfg(target_os = "linux")]
+            #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
             Self::Linux(notifier) => notifier.as_fd(),
             Self::Portable(notifier) => notifier.as_fd(),
         }
@@ -131,7 +173,7 @@ pub(crate) enum DirectAlignment {
     Unknown,
 }
 
-#[cfg(all(test, target_os = "linux", debug_assertions))]
+#[cfg(all(test, target_os = "linux", target_pointer_width = "64", debug_assertions))]
 mod tests {
     use super::*;
     use crate::real::sync_method::write_queue;

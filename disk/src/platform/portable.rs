@@ -1,5 +1,4 @@
-//! The portable backend, for macOS and other Unix systems. It uses only POSIX calls, plus
-//! `F_FULLFSYNC` on Apple systems.
+//! The portable backend, for every system other than 64-bit Linux.
 //!
 //! The parent module forwards its calls here. A function for a feature that only Linux has does
 //! nothing, or reports that the feature is missing. The module `linux` says what each one is for.
@@ -7,22 +6,12 @@
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::ops::Range;
-use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use memmap2::MmapMut;
-use rustix::io::Errno;
+use rustix::fd::{AsFd, BorrowedFd};
 
-// On Apple systems, `fsync` only hands the data to the drive, which may keep it in a volatile
-// cache. `F_FULLFSYNC` also flushes that cache. There is deliberately no fallback for file systems
-// that reject it, because writes to them could not be acknowledged as durable.
-#[cfg(target_vendor = "apple")]
-pub(crate) use rustix::fs::fcntl_fullfsync as fsync;
-#[cfg(not(target_vendor = "apple"))]
-pub(crate) use rustix::fs::fsync;
-
-use super::{DirectAlignment, Location};
+use super::{DirectAlignment, Location, Socket, fsync, socket_pair};
 use crate::SyncMethod;
 
 /// Returns the sync method for a disk on which no method can be tried.
@@ -31,24 +20,24 @@ pub(crate) fn fallback_sync_method() -> SyncMethod {
 }
 
 /// Syncs all metadata too, because not every system has a durable `fdatasync`.
-pub(crate) fn fdatasync(file: impl AsFd) -> Result<(), Errno> {
+pub(crate) fn fdatasync(file: &File) -> io::Result<()> {
     fsync(file)
 }
 
 /// Reports that blocks cannot be reserved. The caller then only sets the length.
-pub(crate) fn fallocate(_: &File, _: u64) -> Result<(), Errno> {
-    Err(Errno::OPNOTSUPP)
+pub(crate) fn fallocate(_: &File, _: u64) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Reports that POSIX cannot write a range back in the background. The caller then syncs.
-pub(crate) fn write_back(_: &File, _: Range<u64>) -> Result<(), Errno> {
-    Err(Errno::NOSYS)
+/// Reports that the system cannot write a range back in the background. The caller then syncs.
+pub(crate) fn write_back(_: &File, _: Range<u64>) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Does nothing, because no sync method of this backend uses direct I/O.
 pub(crate) fn bypass_page_cache(_: &mut OpenOptions) {}
 
-pub(crate) fn direct_alignment(_: impl AsFd) -> DirectAlignment {
+pub(crate) fn direct_alignment(_: &File) -> DirectAlignment {
     DirectAlignment::Impossible
 }
 
@@ -73,7 +62,7 @@ pub(crate) fn disable_read_ahead(_: &File) {}
 
 pub(crate) fn prefetch(_: &File, _: u64, _: u64) {}
 
-/// Answers no, because POSIX has no read that refuses to wait for the disk.
+/// Answers no, because no portable read refuses to wait for the disk.
 pub(crate) fn read_cached(_: &File, _: &mut [u8], _: u64) -> bool {
     false
 }
@@ -81,13 +70,13 @@ pub(crate) fn read_cached(_: &File, _: &mut [u8], _: u64) -> bool {
 /// A non-blocking socket pair that stands in for an `eventfd`.
 #[derive(Debug)]
 pub(crate) struct Notifier {
-    reader: UnixStream,
-    writer: UnixStream,
+    reader: Socket,
+    writer: Socket,
 }
 
 impl Notifier {
     pub(crate) fn new() -> io::Result<Self> {
-        let (reader, writer) = UnixStream::pair()?;
+        let (reader, writer) = socket_pair()?;
         reader.set_nonblocking(true)?;
         writer.set_nonblocking(true)?;
         Ok(Self { reader, writer })

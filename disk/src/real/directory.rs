@@ -8,10 +8,8 @@
 use std::ffi::OsString;
 use std::fs;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use super::DIRECTORY_MODE;
 use super::immutable::descriptors::with_descriptor;
 use crate::{Error, Result, io_error, platform};
 
@@ -27,9 +25,19 @@ pub(crate) fn parent_of(path: &Path) -> &Path {
 
 /// Makes earlier changes to the entries of `dir` durable.
 pub(crate) fn sync(dir: &Path) -> Result<()> {
-    let open = || fs::File::open(dir).map_err(|error| io_error("open directory", dir, 0, error));
+    let open =
+        || platform::open_directory(dir).map_err(|error| io_error("open directory", dir, 0, error));
     let file = with_descriptor(open)?;
-    platform::fsync(&file).map_err(|error| io_error("sync directory", dir, 0, error.into()))
+    platform::fsync(&file).map_err(|error| io_error("sync directory", dir, 0, error))
+}
+
+/// Makes the name of the directory `dir` durable.
+fn sync_name(dir: &Path) -> Result<()> {
+    // Sources disagree on whether Windows needs a flush of the parent or of the entry itself.
+    if cfg!(windows) {
+        sync(dir)?;
+    }
+    sync(parent_of(dir))
 }
 
 fn is_unsyncable(kind: io::ErrorKind) -> bool {
@@ -44,20 +52,20 @@ pub(crate) fn create_all(dir: &Path) -> Result<()> {
         let parent = parent_of(&deepest).to_path_buf();
         missing.push(std::mem::replace(&mut deepest, parent));
     }
-    match sync(parent_of(&deepest)) {
+    match sync_name(&deepest) {
         // `deepest` may come from an earlier call that crashed before its sync. If its parent
         // cannot be read or synced, assume that another program created it.
         Err(Error::Io { source, .. }) if is_unsyncable(source.kind()) => {}
         other => other?,
     }
     for dir in missing.iter().rev() {
-        match fs::DirBuilder::new().mode(DIRECTORY_MODE).create(dir) {
+        match platform::create_private_dir(dir) {
             Ok(()) => {}
             // Another thread or process created it first.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             Err(error) => return Err(io_error("create directory", dir, 0, error)),
         }
-        sync(parent_of(dir))?;
+        sync_name(dir)?;
     }
     if dir.is_dir() {
         return Ok(());

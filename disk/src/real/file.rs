@@ -13,16 +13,16 @@
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
+#[cfg(unix)]
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+#[cfg(unix)]
+use super::orphaned_writes;
 use super::path_check::PathCheck;
-use super::root::Identity;
 use super::transfer::write_fully;
-use super::{FILE_MODE, orphaned_writes};
 use crate::blocking;
 use crate::budget::{IoBudget, Operation};
 use crate::real::probe::measure::SECTOR;
@@ -90,6 +90,7 @@ impl Drop for RealFile {
     fn drop(&mut self) {
         LOG_FILES.fetch_sub(usize::from(self.log), Ordering::Relaxed);
         if *self.is_marked.get_mut() {
+            #[cfg(unix)]
             orphaned_writes::unmark(&self.file);
         }
     }
@@ -113,12 +114,16 @@ impl RealFile {
         let mut options = fs::OpenOptions::new();
         options.read(true).write(mode != OpenMode::Read);
         let create = matches!(mode, OpenMode::Create | OpenMode::CreateLog);
-        options.create_new(create).mode(FILE_MODE);
         if direct {
             platform::bypass_page_cache(&mut options);
         }
         let operation = if create { "create" } else { "open" };
-        let file = match options.open(path) {
+        let opened = if create {
+            platform::create_with(&options, path)
+        } else {
+            platform::when_released(|| options.open(path))
+        };
+        let file = match opened {
             // The kernel remounts a file system read-only after an error. Its files can still be
             // read and verified.
             Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem && !create => {
@@ -130,9 +135,9 @@ impl RealFile {
         if mode == OpenMode::CreateLog {
             platform::disable_copy_on_write(&file);
         }
-        let metadata = file.metadata().map_err(|error| io_error("stat", path, 0, error))?;
+        let identity =
+            platform::identity_of(&file).map_err(|error| io_error("stat", path, 0, error))?;
         let path = path.to_path_buf();
-        let identity = Identity::of(&metadata);
         // A new file is written under a temporary name and then renamed, so it is not checked.
         let path_check = (mode == OpenMode::Log).then(|| PathCheck::new(&path, identity));
         let file = Arc::new(file);
@@ -177,7 +182,8 @@ impl RealFile {
 
     /// Marks the file for [`orphaned_writes`]. Call this before a write that can outlive the
     /// process.
-    #[cfg_attr(not(target_os = "linux"), allow(dead_code))]
+    #[cfg(unix)]
+    #[cfg_attr(not(all(target_os = "linux", target_pointer_width = "64")), allow(dead_code))]
     pub(crate) fn mark(&self) {
         if !self.is_marked.load(Ordering::Relaxed) && orphaned_writes::mark(&self.file, &self.path)
         {
@@ -186,9 +192,14 @@ impl RealFile {
     }
 
     /// Returns the path used to open the file.
-    #[cfg_attr(not(target_os = "linux"), allow(dead_code))]
+    #[cfg_attr(not(all(target_os = "linux", target_pointer_width = "64")), allow(dead_code))]
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Asks the system for the alignment of direct I/O on this file.
+    pub(crate) fn direct_alignment(&self) -> platform::DirectAlignment {
+        platform::direct_alignment(&self.file)
     }
 
     /// See [`Access::alignment`].
@@ -201,7 +212,7 @@ impl RealFile {
     pub(crate) fn write_aligned(&self, bytes: &[u8], offset: u64) -> Result<()> {
         let alignment = if self.direct { self.alignment() } else { 1 };
         write_fully(&self.path, bytes, offset, alignment, |rest, position| {
-            self.file.write_at(rest, position)
+            platform::write_at(&self.file, rest, position)
         })
     }
 
@@ -258,7 +269,7 @@ pub(super) fn read_fully(
     let mut done = 0;
     while done < into.len() {
         let position = position_after(offset, done)?;
-        let count = match file.read_at(&mut into[done..], position) {
+        let count = match platform::read_at(file, &mut into[done..], position) {
             Ok(0) => break,
             Ok(count) => count,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -285,6 +296,7 @@ fn position_after(offset: u64, count: usize) -> io::Result<u64> {
     offset.checked_add(count).ok_or_else(|| io::ErrorKind::InvalidInput.into())
 }
 
+#[cfg(unix)]
 impl AsFd for RealFile {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
@@ -335,10 +347,10 @@ impl File for RealFile {
     fn write_back(&self, range: Range<u64>) -> Result<()> {
         let _operation = self.begin("write back");
         match platform::write_back(&self.file, range.clone()) {
-            Err(rustix::io::Errno::NOSYS) => self.sync(),
-            done => done.map_err(|error| {
-                io_error("sync_file_range", &self.path, range.start, error.into())
-            }),
+            Err(error) if error.kind() == ErrorKind::Unsupported => self.sync(),
+            done => {
+                done.map_err(|error| io_error("sync_file_range", &self.path, range.start, error))
+            }
         }
     }
 
@@ -349,7 +361,7 @@ impl File for RealFile {
             SyncMethod::PortableFsync => ("fsync", platform::fsync(&self.file)),
             _ => ("fdatasync", platform::fdatasync(&self.file)),
         };
-        result.map_err(|error| io_error(operation, &self.path, 0, error.into()))
+        result.map_err(|error| io_error(operation, &self.path, 0, error))
     }
 
     fn len(&self) -> Result<u64> {
@@ -371,10 +383,10 @@ impl File for RealFile {
         loop {
             match platform::fallocate(&self.file, len) {
                 Ok(()) => return Ok(()),
-                Err(rustix::io::Errno::INTR) => {}
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 // The file system cannot reserve blocks, so a later write will report a full disk.
-                Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => return set_len(),
-                Err(error) => return Err(io_error("allocate", &self.path, len, error.into())),
+                Err(error) if error.kind() == ErrorKind::Unsupported => return set_len(),
+                Err(error) => return Err(io_error("allocate", &self.path, len, error)),
             }
         }
     }

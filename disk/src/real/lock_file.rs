@@ -1,13 +1,13 @@
 //! The lock file that keeps two processes from using one directory.
 //!
-//! The lock is an exclusive, non-blocking `flock`. The file is never removed, because two processes
-//! could then lock different files with the same name. The kernel releases the lock when the
-//! process exits for any reason, so there are no stale locks. The file contains the process ID for
-//! the benefit of operators. Nothing reads it, so failing to write it on a full disk is not an
-//! error.
+//! The lock is an exclusive, non-blocking `flock`, or `LockFileEx` on Windows. The file is never
+//! removed, because two processes could then lock different files with the same name. The kernel
+//! releases the lock when the process exits for any reason, so there are no stale locks. The file
+//! contains the process ID for the benefit of operators. Nothing reads it, so failing to write it
+//! on a full disk is not an error.
 //!
 //! An operator may still remove a file named `LOCK`, taking it for stale, so its directory is
-//! locked as well where the file system allows that.
+//! locked as well where the file system allows that. On Windows, the file cannot be removed.
 //!
 //! Writes submitted through io_uring can outlive their process, so taking the lock also waits until
 //! those of a killed process have ended. See [`orphaned_writes`].
@@ -15,20 +15,19 @@
 //! On a network file system whose `flock` is local, the lock does not exclude other machines.
 
 use std::fs;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::FlockOperation;
-
 use super::immutable::descriptors::is_exhaustion;
-use super::{FILE_MODE, orphaned_writes};
-use crate::{Error, Result, io_error};
+#[cfg(unix)]
+use super::orphaned_writes;
+use crate::{Error, Result, io_error, platform};
 
 /// The guard of a lock file.
 #[derive(Debug)]
 pub(crate) struct LockFile {
     file: fs::File,
     directory: Option<fs::File>,
+    #[cfg_attr(windows, expect(dead_code, reason = "no write outlives its process there"))]
     path: PathBuf,
     /// The ID of the process that took the lock.
     holder: u32,
@@ -38,12 +37,13 @@ impl Drop for LockFile {
     fn drop(&mut self) {
         // Remove the shared `flock`s that mark this directory's files as having writes in flight. A
         // reader may keep such a file open, and the next holder of the lock would wait for it.
+        #[cfg(unix)]
         orphaned_writes::release(&self.path);
         // Closing the descriptor is not enough, because a child process shares it between `fork`
         // and `exec`. A forked child that drops this guard must not release its parent's lock.
         if std::process::id() == self.holder {
             for locked in self.directory.iter().chain([&self.file]) {
-                let _ = rustix::fs::flock(locked, FlockOperation::Unlock);
+                platform::unlock(locked);
             }
         }
     }
@@ -56,26 +56,18 @@ impl Drop for LockFile {
 /// Returns [`Error::Locked`] if the lock is held. Returns [`Error::Io`] if the file cannot be
 /// opened or locked, or if a write of an earlier process does not complete.
 pub(crate) fn lock(path: &Path) -> Result<LockFile> {
-    let mut options = fs::OpenOptions::new();
-    options.read(true).write(true).create(true).truncate(false).mode(FILE_MODE);
-    let file = options.open(path).map_err(|error| io_error("open", path, 0, error))?;
-    loop {
-        match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => break,
-            Err(rustix::io::Errno::INTR) => {}
-            Err(rustix::io::Errno::WOULDBLOCK) => {
-                return Err(Error::Locked { path: path.to_path_buf() });
-            }
-            Err(error) => return Err(io_error("lock", path, 0, error.into())),
-        }
+    let file = platform::open_lock_file(path).map_err(|error| io_error("open", path, 0, error))?;
+    if !platform::try_lock(&file).map_err(|error| io_error("lock", path, 0, error))? {
+        return Err(Error::Locked { path: path.to_path_buf() });
     }
     let directory = lock_directory(path)?;
 
     // The process ID is only informational, so errors are ignored.
     let holder = std::process::id();
     let text = format!("{holder}\n");
-    let _ = file.set_len(0).and_then(|()| file.write_all_at(text.as_bytes(), 0));
+    let _ = file.set_len(0).and_then(|()| platform::write_at(&file, text.as_bytes(), 0));
     // Wait only once the lock is held, so that no live process can be starting more writes.
+    #[cfg(unix)]
     orphaned_writes::wait(path)?;
     Ok(LockFile { file, directory, path: path.to_path_buf(), holder })
 }
@@ -91,10 +83,10 @@ fn lock_directory(path: &Path) -> Result<Option<fs::File>> {
         Err(_) => return Ok(None),
     };
 
-    match rustix::fs::flock(&directory, FlockOperation::NonBlockingLockExclusive) {
-        Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::Locked { path: path.to_path_buf() }),
+    match platform::try_lock(&directory) {
+        Ok(false) => Err(Error::Locked { path: path.to_path_buf() }),
         // NFS can lock only files that are open for writing.
-        locked => Ok(locked.ok().map(|()| directory)),
+        locked => Ok(locked.ok().map(|_| directory)),
     }
 }
 
@@ -122,7 +114,7 @@ mod tests {
         let path = dir.path().join("LOCK");
         let held = lock(&path).unwrap();
 
-        fs::remove_file(&path).unwrap();
+        assert_eq!(fs::remove_file(&path).is_ok(), cfg!(unix));
         assert!(matches!(lock(&path), Err(Error::Locked { .. })));
 
         drop(held);
@@ -131,6 +123,7 @@ mod tests {
 
     /// Simulates a forked child that drops the guard.
     #[test]
+    #[cfg_attr(windows, ignore = "Windows has no fork")]
     fn a_forked_child_does_not_release_the_lock() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("LOCK");

@@ -25,7 +25,8 @@ pub(crate) mod directory;
 pub(crate) mod file;
 pub(super) mod immutable;
 mod lock_file;
-#[cfg_attr(not(target_os = "linux"), allow(dead_code))]
+#[cfg(unix)]
+#[cfg_attr(not(all(target_os = "linux", target_pointer_width = "64")), allow(dead_code))]
 mod orphaned_writes;
 mod path_check;
 pub mod probe;
@@ -42,17 +43,13 @@ use self::file::{Access, RealFile};
 use self::immutable::ImmutableFile;
 use self::immutable::descriptors::{descriptor_share, with_descriptor};
 use self::probe::measure::SECTOR;
-use self::root::{Identity, Root};
+use self::root::Root;
 use crate::blocking;
+use crate::platform::{self, Identity, when_released};
 use crate::{
     Disk, File, IoBudget, Lock, Mount, OpenMode, Profile, Result, SyncMethod, Volume, WriteQueue,
     io_error,
 };
-
-/// The permissions of new files. They hold user data, so other users get no access.
-const FILE_MODE: u32 = 0o600;
-/// The permissions of new directories.
-const DIRECTORY_MODE: u32 = 0o700;
 
 /// The number of threads for parallel reads. More did not speed up small reads of many files.
 const READERS_MAX: usize = 4;
@@ -165,19 +162,24 @@ impl Disk for RealDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         let _operation = self.io_budget.begin("rename");
-        fs::rename(self.root.resolve(from)?, self.root.resolve(to)?)
+        let source = self.root.resolve(from)?;
+        let target = self.root.resolve(to)?;
+        when_released(|| fs::rename(&source, &target))
             .map_err(|error| io_error("rename", from, 0, error))
     }
 
     fn remove(&self, path: &Path) -> Result<()> {
         let _operation = self.io_budget.begin("remove");
-        fs::remove_file(self.root.resolve(path)?)
+        let resolved = self.root.resolve(path)?;
+        when_released(|| fs::remove_file(&resolved))
             .map_err(|error| io_error("remove", path, 0, error))
     }
 
     fn link(&self, from: &Path, to: &Path) -> Result<()> {
         let _operation = self.io_budget.begin("link");
-        fs::hard_link(self.root.resolve(from)?, self.root.resolve(to)?)
+        let source = self.root.resolve(from)?;
+        let target = self.root.resolve(to)?;
+        when_released(|| fs::hard_link(&source, &target))
             .map_err(|error| io_error("link", to, 0, error))
     }
 
@@ -206,13 +208,10 @@ impl Disk for RealDisk {
     }
 
     fn volume(&self, dir: &Path) -> Option<Volume> {
-        let stats = rustix::fs::statvfs(&*self.root.resolve(dir).ok()?).ok()?;
-        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
-        let total = bytes(stats.f_blocks);
-        let available = bytes(stats.f_bavail);
+        let volume = platform::volume(&self.root.resolve(dir).ok()?).ok()?;
 
         // Some network and FUSE file systems report a size of zero.
-        (total > 0).then_some(Volume { total, available })
+        (volume.total > 0).then_some(volume)
     }
 
     fn mount_of(&self, dir: &Path) -> Option<Mount> {

@@ -9,13 +9,12 @@
 //! and an idle log does no work. Writes submitted within that interval after the removal can still
 //! be acknowledged.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::root::Identity;
+use crate::platform::{self, Identity};
 use crate::{Error, Result};
 
 /// How long a successful check stays valid.
@@ -42,8 +41,8 @@ impl PathCheck {
         if millis(now) < self.due.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let has_vanished = match fs::metadata(&self.path) {
-            Ok(metadata) => Identity::of(&metadata) != self.identity,
+        let has_vanished = match platform::identity_at(&self.path) {
+            Ok(found) => found != self.identity,
             // Other errors, such as a denied permission, do not show that the file is gone.
             Err(error) => matches!(
                 error.kind(),

@@ -13,28 +13,11 @@
 //! The identity is checked only while a lock that was taken through the disk is held, that is,
 //! while a store is open. Other users, such as a backup target, may see their directory replaced.
 
-use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::SystemTime;
 
+use crate::platform::{self, Identity};
 use crate::{Error, Result};
-
-/// Identifies a file or directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Identity {
-    device: u64,
-    inode: u64,
-    /// The creation time, because file systems reuse the number of a removed inode at once.
-    created: Option<SystemTime>,
-}
-
-impl Identity {
-    pub(super) fn of(metadata: &fs::Metadata) -> Self {
-        Self { device: metadata.dev(), inode: metadata.ino(), created: metadata.created().ok() }
-    }
-}
 
 /// The directory of a disk.
 #[derive(Debug)]
@@ -54,7 +37,7 @@ impl Root {
     pub(super) fn new(dir: &Path) -> Self {
         // Without a working directory, every relative path fails by itself.
         let working_dir = std::env::current_dir().unwrap_or_default();
-        let resolved = fs::canonicalize(dir).unwrap_or_else(|_| working_dir.join(dir));
+        let resolved = platform::canonicalize(dir).unwrap_or_else(|_| working_dir.join(dir));
         Self { given: dir.to_path_buf(), resolved, working_dir, bound: Mutex::default() }
     }
 
@@ -98,17 +81,20 @@ impl Root {
     }
 
     fn identity(&self) -> Option<Identity> {
-        fs::metadata(&self.resolved).ok().map(|metadata| Identity::of(&metadata))
+        platform::identity_at(&self.resolved).ok()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use crate::Error;
-    use crate::{Disk, OpenMode, RealDisk, SyncMethod};
+    use crate::{Disk, RealDisk};
 
     #[test]
+    #[cfg(unix)] // On Windows, creating a symbolic link needs a privilege.
     fn a_disk_keeps_its_directory_when_a_symbolic_link_changes() {
+        use crate::{OpenMode, SyncMethod};
+
         let parent = tempfile::tempdir().unwrap();
         let [first, second, link] =
             ["first", "second", "link"].map(|name| parent.path().join(name));
@@ -126,6 +112,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(windows, ignore = "NTFS cannot rename a directory with an open file")]
     fn a_locked_disk_does_not_touch_a_directory_that_took_its_name() {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("store");

@@ -47,9 +47,9 @@ impl Fault {
 }
 
 /// The error number for an I/O error.
-const EIO: i32 = 5;
+const EIO: i32 = crate::platform::MEDIA_ERROR;
 /// The error number for a full disk.
-const ENOSPC: i32 = 28;
+const ENOSPC: i32 = crate::platform::DISK_FULL;
 
 /// The error for an unreadable sector.
 pub(super) fn unreadable() -> io::Error {

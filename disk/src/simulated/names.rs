@@ -386,16 +386,14 @@ fn children(tree: &Tree, directory: DirectoryId) -> impl Iterator<Item = (&Strin
     inside.map(|((_, name), node)| (name, node))
 }
 
-/// Splits a path into names, skipping the root and `.`.
+/// Splits a path into names, skipping a drive letter, the root and `.`.
 fn components(path: &Path) -> io::Result<Vec<&str>> {
     let mut names = Vec::new();
     for component in path.components() {
         match component {
-            Component::RootDir | Component::CurDir => {}
+            Component::Prefix(_) | Component::RootDir | Component::CurDir => {}
             Component::Normal(name) => names.push(name.to_str().ok_or(ErrorKind::InvalidInput)?),
-            Component::ParentDir | Component::Prefix(_) => {
-                return Err(ErrorKind::InvalidInput.into());
-            }
+            Component::ParentDir => return Err(ErrorKind::InvalidInput.into()),
         }
     }
     Ok(names)

@@ -131,7 +131,7 @@ impl Table {
         }
 
         // The footer says where the metadata starts.
-        let end = to_usize(size);
+        let end = strandline_disk::addressable_len(&path, size)?;
         let start = end.saturating_sub(FOOTER_LEN);
         let corrupt = |corruption: Corruption| corruption.of(&path);
         let footer = Footer::decode(&read(start..end)?, start, header).map_err(corrupt)?;

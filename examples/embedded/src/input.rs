@@ -2,10 +2,11 @@
 
 use std::fmt;
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
 use strandline_cli_common::report::count;
+use strandline_disk::platform::canonicalize;
 use walkdir::{DirEntry, WalkDir};
 
 use crate::Result;
@@ -25,10 +26,10 @@ pub(crate) struct Input {
 impl Input {
     /// Lists the regular files at or below `path` that can be read, except for those in `store`.
     pub(crate) fn find(path: &Path, store: &Path) -> Result<Input> {
-        let path = path.canonicalize().map_err(|error| {
+        let path = canonicalize(path).map_err(|error| {
             format!("cannot read {}: {error}; name an existing file or folder", path.display())
         })?;
-        let store = store.canonicalize().ok();
+        let store = canonicalize(store).ok();
         let is_in_store = |path: &Path| store.as_ref().is_some_and(|store| path.starts_with(store));
         if is_in_store(&path) {
             return Err("the input is in the store's directory; name another with --store".into());
@@ -129,7 +130,10 @@ impl InputFile {
 
     pub(crate) fn read_chunk(&self, offset: u64) -> Result<Vec<u8>> {
         let mut chunk = vec![0; CHUNK_BYTES.min(self.len - offset) as usize];
-        let read = File::open(&self.path).and_then(|file| file.read_exact_at(&mut chunk, offset));
+        let read = File::open(&self.path).and_then(|mut file| {
+            file.seek(SeekFrom::Start(offset))?;
+            file.read_exact(&mut chunk)
+        });
         read.map_err(|error| {
             format!("cannot read {}: {error}; try again if it has changed", self.path.display())
         })?;

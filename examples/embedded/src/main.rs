@@ -14,7 +14,6 @@ mod store;
 
 use std::collections::HashSet;
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,8 +21,8 @@ use std::sync::mpsc::channel;
 use std::time::Instant;
 
 use clap::Parser;
-use rustix::process::{Signal, getpid, kill_process};
 use strandline_cli_common::error::{EXIT_BAD, EXIT_CANNOT};
+use strandline_cli_common::process::{KILL, is_kill, kill_self};
 use strandline_cli_common::report::{count, duration};
 use strandline_cli_common::{outln, program, progress_bar, quoted, require_free_space};
 
@@ -96,7 +95,7 @@ fn demonstrate(input: &Input, dir: &Path) -> Result<bool> {
     let acknowledged = run_child(input, dir)?;
     let done = count(acknowledged.len() as f64);
     outln!(
-        "killed     the writer with SIGKILL after {done} of {} writes",
+        "killed     the writer with {KILL} after {done} of {} writes",
         count(input.writes() as f64)
     );
 
@@ -129,7 +128,7 @@ fn write_until_killed(input: &Input, dir: &Path) -> Result<()> {
     FileStore::open(dir)?.write(input, |checksum| {
         writeln!(io::stdout(), "{checksum}")?;
         if done.fetch_add(1, Ordering::Relaxed) + 1 >= half {
-            kill_process(getpid(), Signal::KILL)?;
+            kill_self()?;
         }
         Ok(())
     })
@@ -151,7 +150,7 @@ fn run_child(input: &Input, dir: &Path) -> Result<HashSet<u64>> {
     }
 
     let status = child.wait()?;
-    if status.signal() != Some(Signal::KILL.as_raw()) {
+    if !is_kill(status) {
         return Err(format!("the writer ended before the kill ({status})").into());
     }
     Ok(acknowledged)

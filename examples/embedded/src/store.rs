@@ -6,8 +6,7 @@
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::Write;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, is_separator};
 use std::sync::Mutex;
 
 use strandline::{Db, Keyspace};
@@ -130,7 +129,10 @@ impl FileStore {
 }
 
 fn prefix(name: &Path) -> Vec<u8> {
-    [name.as_os_str().as_bytes(), b"\0"].concat()
+    // Every platform stores the same separator, so that each can read the store of another.
+    let bytes = name.as_os_str().as_encoded_bytes().iter();
+    let bytes = bytes.map(|byte| if is_separator((*byte).into()) { b'/' } else { *byte });
+    bytes.chain([0]).collect()
 }
 
 fn key(name: &Path, offset: u64) -> Vec<u8> {

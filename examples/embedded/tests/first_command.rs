@@ -3,8 +3,6 @@
 #![cfg(test)]
 
 use std::fs;
-use std::os::unix::fs::symlink;
-use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::Command;
 
@@ -37,13 +35,14 @@ fn the_documents_survive_a_kill_in_the_middle() {
 }
 
 #[test]
+#[cfg(unix)] // On Windows, creating a symbolic link needs a privilege.
 fn a_second_run_replaces_only_the_files_of_the_first() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
     fs::write(dir.join("empty"), "").unwrap();
     fs::write(dir.join("tide"), "high".repeat(5000)).unwrap();
-    symlink(".", dir.join("loop")).unwrap();
-    UnixListener::bind(dir.join("socket")).unwrap();
+    std::os::unix::fs::symlink(".", dir.join("loop")).unwrap();
+    std::os::unix::net::UnixListener::bind(dir.join("socket")).unwrap();
 
     // The link and the socket are skipped. The store is inside the input, and must not store
     // itself.
@@ -80,6 +79,7 @@ fn a_mistake_is_explained_and_changes_nothing() {
     for (arguments, expected) in [
         ("absent", "name an existing file"),
         ("empty", "has no files"),
+        #[cfg(unix)]
         ("/dev/zero", "special file"),
         ("--store photos", "name a new directory"),
         ("--store photos/beach", "name a new directory"),

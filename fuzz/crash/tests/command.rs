@@ -86,6 +86,7 @@ impl Running {
         (self.0.wait().unwrap().code(), serde_json::from_str(&output).unwrap_or_default(), errors)
     }
 
+    #[cfg(unix)]
     fn terminate(&self) {
         let signal = format!("kill -TERM {}", self.0.id());
         assert!(Command::new("sh").args(["-c", &signal]).status().unwrap().success());
@@ -139,6 +140,7 @@ fn a_run_on_a_real_disk_passes_and_leaves_other_files_alone() {
 }
 
 #[test]
+#[cfg(unix)] // On Windows, creating a symbolic link needs a privilege.
 fn a_verification_gives_a_true_verdict_or_an_error() {
     let temp = tempfile::tempdir().unwrap();
     let dir = &temp.path().join("data");
@@ -278,6 +280,7 @@ fn a_run_from_another_address_does_not_replace_a_record() {
 }
 
 #[test]
+#[cfg(unix)] // Windows has no limit that a test could lower.
 fn a_low_limit_on_open_files_is_no_finding() {
     let temp = tempfile::tempdir().unwrap();
     let mut command = Command::new("sh");
@@ -289,6 +292,7 @@ fn a_low_limit_on_open_files_is_no_finding() {
 }
 
 #[test]
+#[cfg(unix)] // Windows has no signals.
 fn a_run_cleans_up_after_a_signal_and_stops_without_its_witness() {
     let temp = tempfile::tempdir().unwrap();
     let [first, second] = ["first", "second"].map(|name| temp.path().join(name));
@@ -315,6 +319,7 @@ fn a_run_cleans_up_after_a_signal_and_stops_without_its_witness() {
 /// A witness that never answers blocks the main thread for 30 s, as a hung disk would.
 #[test]
 #[ignore = "slow"]
+#[cfg(unix)] // Windows has no signals.
 fn a_signal_ends_a_run_that_is_blocked() {
     let temp = tempfile::tempdir().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

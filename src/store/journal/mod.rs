@@ -465,7 +465,7 @@ impl Contents {
         })?;
 
         let file = disk.open(path, OpenMode::Read)?;
-        let mut bytes = vec![0; usize::try_from(file.len()?).unwrap_or(usize::MAX)];
+        let mut bytes = vec![0; strandline_disk::addressable_len(path, file.len()?)?];
         let mut unreadable = None;
         match file.read_at(&mut bytes, 0) {
             Ok(len) => bytes.truncate(len),

@@ -19,10 +19,10 @@
 //! kernel interrupts the submitting thread when a write completes, so a second submitter would be
 //! woken for nothing.
 
-use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustix::fd::BorrowedFd;
 use strandline_disk::{DurableWrite, Submitted, canary};
 
 use super::waiters::{Waiter, WakeReason};

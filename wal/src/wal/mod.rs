@@ -6,10 +6,10 @@
 
 pub(crate) mod erasure;
 
-use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::sync::Arc;
 
+use rustix::fd::BorrowedFd;
 use strandline_disk::{ALIGNMENT_MAX, Buffer, Disk, RealDisk, SyncMethod, canary};
 
 use crate::driver::Shared;

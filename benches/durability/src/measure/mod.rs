@@ -21,8 +21,8 @@ use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
-use rustix::time::{ClockId, clock_gettime};
 use strandline_cli_common::error::Error;
+use strandline_cli_common::process::thread_time;
 
 pub use speed::median;
 pub(crate) use speed::{Interval, Speed};
@@ -179,7 +179,7 @@ impl ThreadTime {
         let io = std::fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
         ThreadTime {
             total,
-            running: processor_time(ClockId::ThreadCPUTime),
+            running: thread_time(),
             queued: Duration::from_nanos(queued_nanos.unwrap_or(0)),
             fetched_bytes: other_load::io_counter(&io, "read_bytes:").unwrap_or(0),
         }
@@ -191,11 +191,6 @@ impl ThreadTime {
         self.queued += other.queued;
         self.fetched_bytes += other.fetched_bytes;
     }
-}
-
-/// Reads the clock of the process or of the calling thread.
-fn processor_time(clock: ClockId) -> Duration {
-    clock_gettime(clock).try_into().expect("processor time is not negative")
 }
 
 /// Runs each worker on a thread of its own. A call of a worker is one operation. Meanwhile, the

@@ -14,10 +14,8 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rustix::time::ClockId;
 use serde::{Deserialize, Serialize};
-
-use super::processor_time;
+use strandline_cli_common::process::process_time;
 
 /// The unit of the times in `/proc`, in seconds.
 const PROC_TICK: f64 = 0.01;
@@ -69,7 +67,7 @@ impl Sample {
 
         Sample {
             at: Instant::now(),
-            own_time: processor_time(ClockId::ProcessCPUTime),
+            own_time: process_time(),
             unused_seconds: (idle + children) as f64 * PROC_TICK,
             processors,
         }
@@ -99,8 +97,12 @@ pub(crate) struct Watcher {
 impl Watcher {
     /// Starts to watch the processors, and the device that holds `dir`.
     pub(crate) fn new(dir: &Path) -> Watcher {
-        let id = rustix::fs::stat(dir).map_or(0, |found| found.st_dev);
+        let id = strandline_disk::platform::device_of(dir).unwrap_or(0);
+        #[cfg(target_os = "linux")]
         let name = format!("{}:{}", rustix::fs::major(id), rustix::fs::minor(id));
+        // Other systems have no such counters, so the file is not found.
+        #[cfg(not(target_os = "linux"))]
+        let name = id.to_string();
         let device = Path::new("/sys/dev/block").join(name).join("stat");
 
         let first = Sample::now();

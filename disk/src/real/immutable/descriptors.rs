@@ -12,15 +12,11 @@
 //! do so if a disk cannot open a file, or a replica a connection, for lack of descriptors.
 
 use std::collections::VecDeque;
-use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::{fs, io};
 
-use rustix::io::Errno;
-use rustix::process::{Resource, getrlimit};
-
-use crate::Result;
+use crate::{Result, platform};
 
 /// The largest share. With tables of 32 MiB that is 128 GiB of data.
 const SHARE_MAX: usize = 4096;
@@ -60,7 +56,7 @@ pub fn give_back_descriptors_after(error: &io::Error) {
 }
 
 pub(in crate::real) fn is_exhaustion(error: &io::Error) -> bool {
-    Errno::from_io_error(error) == Some(Errno::MFILE)
+    error.raw_os_error() == Some(platform::TOO_MANY_FILES)
 }
 
 fn give_back() {
@@ -88,8 +84,7 @@ pub(super) struct Limit(usize);
 
 impl Limit {
     pub(super) fn current() -> Self {
-        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        Self(usize::try_from(limit).unwrap_or(usize::MAX))
+        Self(usize::try_from(platform::descriptor_limit()).unwrap_or(usize::MAX))
     }
 
     fn share(self) -> usize {
@@ -98,7 +93,7 @@ impl Limit {
 
     /// Returns whether three quarters of all descriptors were in use when `file` was opened.
     pub(super) fn was_near(self, file: &fs::File) -> bool {
-        usize::try_from(file.as_raw_fd()).is_ok_and(|number| number >= self.0 / 4 * 3)
+        platform::descriptors_below(file) >= self.0 / 4 * 3
     }
 }
 

@@ -8,7 +8,7 @@
 //! opened again by path at the next read.
 
 pub(crate) mod descriptors;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
 #[allow(unsafe_code)]
 mod uring;
 
@@ -21,8 +21,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use self::descriptors::{Descriptor, Limit, with_descriptor};
 use super::file::read_fully;
-use super::root::{Identity, Root};
+use super::root::Root;
 use crate::blocking;
+use crate::platform::Identity;
 use crate::{Error, File, ReadRequest, Result, io_error, platform};
 
 /// A file that was opened with [`OpenMode::Immutable`](crate::OpenMode::Immutable).
@@ -81,15 +82,15 @@ impl ImmutableFile {
 }
 
 fn open_for_random_reads(path: &Path) -> Result<Arc<fs::File>> {
-    let file =
-        with_descriptor(|| fs::File::open(path).map_err(|error| io_error("open", path, 0, error)))?;
+    let file = with_descriptor(|| {
+        platform::open_for_parallel_reads(path).map_err(|error| io_error("open", path, 0, error))
+    })?;
     platform::disable_read_ahead(&file);
     Ok(Arc::new(file))
 }
 
 fn identity_of(file: &fs::File, path: &Path) -> Result<Identity> {
-    let metadata = file.metadata().map_err(|error| io_error("stat", path, 0, error))?;
-    Ok(Identity::of(&metadata))
+    platform::identity_of(file).map_err(|error| io_error("stat", path, 0, error))
 }
 
 impl File for ImmutableFile {
@@ -141,7 +142,7 @@ pub(crate) fn read_concurrently(reads: &[ReadRequest<'_>]) -> Option<Vec<Option<
     };
     let files: Vec<_> = reads.iter().map(open).collect::<Option<_>>()?;
 
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
     if !platform::is_portable() {
         return uring::read(&files, reads);
     }
@@ -151,10 +152,8 @@ pub(crate) fn read_concurrently(reads: &[ReadRequest<'_>]) -> Option<Vec<Option<
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::net::UnixDatagram;
-
     use super::*;
-    use crate::{Disk, OpenMode, RealDisk, SyncMethod, read_together};
+    use crate::read_together;
 
     fn file_with(dir: &Path, name: &str, bytes: &[u8]) -> ImmutableFile {
         fs::write(dir.join(name), bytes).unwrap();
@@ -163,7 +162,12 @@ mod tests {
 
     /// The limit belongs to the process, so the test runs itself in another one.
     #[test]
+    #[cfg(unix)] // Windows has no limit that a test could lower.
     fn files_borrow_descriptors_until_the_process_needs_them() {
+        use std::os::unix::net::UnixDatagram;
+
+        use crate::{Disk, OpenMode, RealDisk, SyncMethod};
+
         const IS_LIMITED: &str = "STRANDLINE_TEST_IS_LIMITED";
         if std::env::var_os(IS_LIMITED).is_none() {
             let mut command = std::process::Command::new("sh");
@@ -238,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
     fn a_cold_read_fetches_only_its_own_pages() {
         let fetched = || {
             let counters = fs::read_to_string("/proc/thread-self/io").ok()?;

@@ -6,6 +6,7 @@
 
 use std::fmt;
 use std::fs;
+use std::io;
 use std::path::Path;
 
 use crate::{Result, SyncMethod, io_error, platform};
@@ -102,15 +103,17 @@ fn describe(node: &Path) -> Device {
 
 /// Describes the file system that holds `dir`.
 pub(crate) fn file_system_of(dir: &Path) -> Result<FileSystem> {
-    let free = rustix::fs::statvfs(dir).map(|facts| facts.f_bavail.saturating_mul(facts.f_frsize));
+    let free = platform::volume(dir).map(|volume| volume.available);
     let magic = platform::file_system_magic(dir).unwrap_or(0);
     Ok(describe_file_system(magic, free_bytes_if_known(dir, free)?))
 }
 
 /// Some file systems cannot report their free space, and a store works without it.
-fn free_bytes_if_known(dir: &Path, free: rustix::io::Result<u64>) -> Result<Option<u64>> {
+fn free_bytes_if_known(dir: &Path, free: io::Result<u64>) -> Result<Option<u64>> {
     match free {
-        Err(error @ rustix::io::Errno::NOENT) => Err(io_error("statfs", dir, 0, error.into())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Err(io_error("statfs", dir, 0, error))
+        }
         free => Ok(free.ok()),
     }
 }
@@ -219,7 +222,7 @@ mod tests {
 
     #[test]
     fn a_file_system_need_not_report_its_free_space() {
-        let free = free_bytes_if_known(Path::new("/"), Err(rustix::io::Errno::NOSYS));
+        let free = free_bytes_if_known(Path::new("/"), Err(io::ErrorKind::Unsupported.into()));
         assert_eq!(free.unwrap(), None);
     }
 }

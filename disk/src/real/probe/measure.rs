@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
-use crate::platform::{DirectAlignment, direct_alignment};
+use crate::platform::{DirectAlignment, when_released};
 use crate::real::file::{Access, RealFile};
 use crate::real::sync_method::write_queue;
 use crate::{
@@ -74,7 +74,8 @@ impl ScratchFile {
     pub(crate) fn create(dir: &Path) -> Result<Self> {
         let (path, file) = create_unused(dir)?;
         let opened = open_direct(&path, &file);
-        std::fs::remove_file(&path).map_err(|error| io_error("remove", &path, 0, error))?;
+        when_released(|| std::fs::remove_file(&path))
+            .map_err(|error| io_error("remove", &path, 0, error))?;
         let size = BLOCKS * ALIGNMENT_MAX;
         file.allocate(u64::try_from(size).expect("a small size"))?;
         file.write_at(&vec![0; size], 0)?;
@@ -134,7 +135,7 @@ fn create_unused(dir: &Path) -> Result<(PathBuf, RealFile)> {
 
 /// Opens the file with `O_DIRECT`, once for each candidate alignment.
 fn open_direct(path: &Path, file: &RealFile) -> Tried<Vec<DirectFile>> {
-    let alignments = match direct_alignment(file) {
+    let alignments = match file.direct_alignment() {
         DirectAlignment::Bytes(bytes) => vec![bytes.max(SECTOR)],
         DirectAlignment::Unknown => vec![SECTOR, ALIGNMENT_MAX],
         DirectAlignment::Impossible => {

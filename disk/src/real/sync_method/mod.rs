@@ -11,11 +11,11 @@
 //! The last two are only for event loops, which must not block.
 
 mod fdatasync;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
 mod mixed;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
 mod pwritev2;
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
 #[allow(unsafe_code)]
 mod uring;
 mod writer_threads;
@@ -40,12 +40,12 @@ fn new_event_fd(dir: &Path) -> Result<Arc<Notifier>> {
 ///
 /// Returns [`Error::InvalidOption`] if this platform does not have the method, and [`Error::Io`] if
 /// the kernel does not provide what it needs.
-#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+#[cfg_attr(not(all(target_os = "linux", target_pointer_width = "64")), allow(unused_variables))]
 pub(crate) fn write_queue(sync_method: SyncMethod, dir: &Path) -> Result<Box<dyn WriteQueue>> {
     match sync_method {
-        #[cfg(target_os = "linux")]
+        #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
         SyncMethod::IoUring if !is_portable() => Ok(Box::new(uring::UringQueue::new(dir)?)),
-        #[cfg(target_os = "linux")]
+        #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
         SyncMethod::Pwritev2 if !is_portable() => Ok(Box::new(pwritev2::Pwritev2Queue)),
         SyncMethod::DirectFdatasync | SyncMethod::BufferedFdatasync if !is_portable() => {
             Ok(Box::new(fdatasync::SyncQueue::default()))
@@ -62,14 +62,14 @@ pub(crate) fn write_queue(sync_method: SyncMethod, dir: &Path) -> Result<Box<dyn
 /// If `pwritev2` was chosen automatically (`is_probed`), a small write with nothing else in flight
 /// still goes to io_uring where that is available; see the module `mixed`. If the operator has
 /// asked for `pwritev2`, io_uring is never used.
-#[cfg_attr(not(target_os = "linux"), allow(unused_variables))]
+#[cfg_attr(not(all(target_os = "linux", target_pointer_width = "64")), allow(unused_variables))]
 pub(crate) fn event_queue(
     sync_method: SyncMethod,
     is_probed: bool,
     dir: &Path,
 ) -> Result<Box<dyn WriteQueue>> {
     let writers_max = depth_max(sync_method);
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
     if sync_method == SyncMethod::IoUring && !is_portable() {
         return Ok(Box::new(uring::UringQueue::with_event_fd(new_event_fd(dir)?, dir)?));
     } else if sync_method == SyncMethod::Pwritev2
@@ -84,9 +84,9 @@ pub(crate) fn event_queue(
 /// Returns how many durable writes of one log may be in flight with this sync method.
 pub(crate) fn depth_max(sync_method: SyncMethod) -> usize {
     match sync_method {
-        #[cfg(target_os = "linux")]
+        #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
         SyncMethod::IoUring => uring::DEPTH_MAX,
-        #[cfg(target_os = "linux")]
+        #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
         SyncMethod::Pwritev2 => pwritev2::DEPTH_MAX,
         _ => fdatasync::DEPTH_MAX,
     }

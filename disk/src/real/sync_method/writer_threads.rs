@@ -13,10 +13,11 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
+
+use rustix::fd::{AsFd, BorrowedFd};
 
 use crate::platform::Notifier;
 use crate::{Completion, DurableWrite, Result, Submitted, WriteQueue};

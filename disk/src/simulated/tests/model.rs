@@ -183,7 +183,8 @@ fn a_failed_write_leaves_no_dirty_sectors() {
         let (disk, log, queue) = with_log(seed, 500);
         fail_next(&disk, Fault::Eio);
         let error = write_now(&*queue, block(0, &log)).unwrap_err();
-        assert!(matches!(error, Error::Io { source, .. } if source.raw_os_error() == Some(5)));
+        let expected = Some(crate::platform::MEDIA_ERROR);
+        assert!(matches!(error, Error::Io { source, .. } if source.raw_os_error() == expected));
         let seen = disk.visible_content(&path("log")).unwrap();
         assert!(seen.chunks(512).all(|sector| sector == [sector[0]; 512]), "seed {seed}: torn");
 

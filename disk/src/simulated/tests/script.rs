@@ -186,14 +186,14 @@ fn describe_error(error: Error) -> String {
     match error {
         Error::Io { operation, offset, source, .. } => {
             let cause = match source.raw_os_error() {
-                Some(5) => format!("EIO at {offset}"),
-                Some(28) => "ENOSPC".into(),
+                Some(crate::platform::MEDIA_ERROR) => format!("EIO at {offset}"),
+                Some(crate::platform::DISK_FULL) => "ENOSPC".into(),
                 _ if source.kind() == ErrorKind::Other => "crashed".into(),
                 _ => format!("{:?}", source.kind()),
             };
             format!("{operation}: {cause}")
         }
-        Error::Locked { path } => format!("{} is locked", path.display()),
+        Error::Locked { path } => format!("{} is locked", path.display()).replace('\\', "/"),
         Error::InvalidOption { .. } => "invalid".into(),
         other => other.to_string(),
     }

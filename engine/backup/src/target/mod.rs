@@ -11,7 +11,6 @@ mod s3;
 mod time_limit;
 
 use std::fmt::Debug;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -141,7 +140,7 @@ impl Target {
 
     /// Returns whether this is a directory on the same file system as `dir`.
     pub(crate) fn shares_volume(&self, dir: &Path) -> bool {
-        let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
+        let device = |path: &Path| strandline_disk::platform::device_of(path).ok();
         let target = time_limit::run(Path::new(&self.url), move |dir, _| Ok(device(dir)));
         device(dir).is_some_and(|own| target == Ok(Some(own)))
     }

@@ -9,15 +9,15 @@
 //! | `unwitnessed` | exists while the witness does not answer, so that a power cut proves nothing |
 //! | `probe` | a test of whether the disk still works |
 
-use std::fs::{self, DirBuilder, File, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use strandline_cli_common::error::{Error, Result};
+use strandline_disk::platform::{self, device_of, open_directory, when_released};
 
 use super::life::{BACKUP, COPY, STORE};
 
@@ -53,20 +53,25 @@ pub(super) enum FileSystemId {
 impl FileSystem {
     /// Returns the file system that holds `path`, or would hold it.
     pub(super) fn of(path: &Path) -> FileSystem {
-        let mut existing = path.ancestors().filter_map(|dir| Some((dir, dir.metadata().ok()?)));
+        let mut existing = path.ancestors().filter_map(|dir| Some((dir, device_of(dir).ok()?)));
         let Some(nearest) = existing.next() else {
             return FileSystem { mount_point: PathBuf::new(), id: FileSystemId::Unknown };
         };
-        let device = nearest.1.dev();
-        let outermost = existing.take_while(|(_, found)| found.dev() == device).last();
-        let (mount_point, root) = outermost.unwrap_or(nearest);
+        let device = nearest.1;
+        let outermost = existing.take_while(|(_, found)| *found == device).last();
+        let (mount_point, _) = outermost.unwrap_or(nearest);
 
         // FUSE and NFS report 0. XFS reports its device number, which a restart can change.
+        #[cfg(unix)]
         let number = rustix::fs::statvfs(mount_point).map_or(0, |found| found.f_fsid);
-        let id = if number != 0 && number != device {
+        // The serial number of a volume changes only when it is formatted.
+        #[cfg(windows)]
+        let number = device;
+        let id = if number != 0 && (number != device || cfg!(windows)) {
             FileSystemId::Number(number)
         } else {
-            root.created().map_or(FileSystemId::Unknown, FileSystemId::Created)
+            let created = mount_point.metadata().and_then(|root| root.created());
+            created.map_or(FileSystemId::Unknown, FileSystemId::Created)
         };
         FileSystem { mount_point: mount_point.into(), id }
     }
@@ -99,7 +104,7 @@ impl Directory {
         let missing = path.ancestors().skip(1).take_while(|dir| !dir.exists()).count();
         let created_parents = missing + usize::from(is_temporary);
         fs::create_dir_all(&parent).map_err(Error::path("create", &parent))?;
-        DirBuilder::new().mode(0o700).create(&path).map_err(Error::path("create", &path))?;
+        platform::create_private_dir(&path).map_err(Error::path("create", &path))?;
         let id = RandomState::new().hash_one(&path);
         let mut directory = Directory { path, id: Some(id), created_parents, lock: None };
         match directory.write_id(id) {
@@ -120,9 +125,11 @@ impl Directory {
 
         // The user may have just created the parents. If a power cut took one of them, an honest
         // disk would be blamed.
-        let device = self.path.metadata()?.dev();
-        for dir in self.path.ancestors().filter_map(|dir| File::open(dir).ok()) {
-            if dir.metadata()?.dev() == device {
+        let device = device_of(&self.path)?;
+        for path in self.path.ancestors() {
+            if let Ok(dir) = open_directory(path)
+                && device_of(path)? == device
+            {
                 dir.sync_all()?;
             }
         }
@@ -209,7 +216,11 @@ impl Directory {
 
     fn remove_entry(&self, name: &str) -> Result<()> {
         let path = self.path.join(name);
-        match if path.is_dir() { remove_tree(&path) } else { fs::remove_file(&path) } {
+        match if path.is_dir() {
+            remove_tree(&path)
+        } else {
+            when_released(|| fs::remove_file(&path))
+        } {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed.map_err(Error::path("remove", &path)),
         }
@@ -224,11 +235,13 @@ impl Directory {
         let path = self.path.join(name);
         self.remove_entry(name)?;
         if is_set {
-            File::create_new(&path).map_err(Error::path("create", &path))?;
+            // Windows may need a flush of the file itself to make its name durable.
+            let created = File::create_new(&path).and_then(|file| file.sync_all());
+            created.map_err(Error::path("create", &path))?;
         }
 
         // The power may be cut at any time.
-        let synced = File::open(&self.path).and_then(|dir| dir.sync_all());
+        let synced = open_directory(&self.path).and_then(|dir| dir.sync_all());
         synced.map_err(Error::path("sync", &self.path))
     }
 
@@ -241,7 +254,7 @@ impl Directory {
             let mut file = File::create_new(&path)?;
             let written = file.write_all(&vec![1; 1 << 20]).and_then(|()| file.sync_all());
             drop(file);
-            written.and(fs::remove_file(&path))
+            written.and(when_released(|| fs::remove_file(&path)))
         };
 
         let (sender, receiver) = std::sync::mpsc::channel();
@@ -293,7 +306,7 @@ fn find_special_file(path: &Path) -> Option<PathBuf> {
 pub(super) fn remove_tree(dir: &Path) -> io::Result<()> {
     let started = Instant::now();
     loop {
-        match fs::remove_dir_all(dir) {
+        match when_released(|| fs::remove_dir_all(dir)) {
             Err(error)
                 if error.kind() == ErrorKind::DirectoryNotEmpty
                     && started.elapsed() < CLOSE_WAIT =>
@@ -308,7 +321,7 @@ pub(super) fn remove_tree(dir: &Path) -> io::Result<()> {
 /// Returns the canonical form of a path whose end need not exist.
 fn resolve(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
-    match (path.canonicalize(), path.parent(), path.file_name()) {
+    match (platform::canonicalize(&path), path.parent(), path.file_name()) {
         (Err(error), Some(parent), Some(name)) if error.kind() == ErrorKind::NotFound => {
             Ok(resolve(parent)?.join(name))
         }

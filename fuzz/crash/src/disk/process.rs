@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
 use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::process::{is_kill, set_paused};
 use strandline_disk::sync::lock;
 
 use super::life::{Activity, Event, Order, Plan, Role, Stop};
@@ -24,7 +23,6 @@ pub(super) const TICK: Duration = Duration::from_millis(1);
 pub(super) const BATCH_TIME: Duration = Duration::from_micros(200);
 /// How long a killed process may take to end its last I/O.
 const EXIT_WAIT: Duration = Duration::from_secs(120);
-const SIGKILL: i32 = 9;
 
 /// What the children of a run have reported.
 #[derive(Clone, Debug, Default)]
@@ -209,9 +207,7 @@ impl Process {
     }
 
     pub(super) fn set_paused(&mut self, is_paused: bool) {
-        // This fails only if the child has ended. Its id stays reserved until `wait`.
-        let signal = if is_paused { Signal::STOP } else { Signal::CONT };
-        let _ = kill_process(Pid::from_child(&self.child), signal);
+        set_paused(&self.child, is_paused);
         self.is_paused = is_paused;
     }
 
@@ -264,14 +260,13 @@ fn follow(output: ChildStdout, record: impl Fn(&str)) {
 
 /// Explains the end of a child that has neither closed the store nor said why it stops.
 pub(super) fn explain(status: ExitStatus, was_killed: bool) -> Option<Stop> {
-    match status.signal() {
-        Some(SIGKILL) if was_killed => None,
-        Some(SIGKILL) => Some(Stop::Obstacle(
-            "something else has killed the child process; check `dmesg` for a lack of memory"
-                .into(),
-        )),
-        _ => Some(Stop::Finding(FailureKind::Panic, format!("the child process died ({status})"))),
+    if !is_kill(status) {
+        let reason = format!("the child process died ({status})");
+        return Some(Stop::Finding(FailureKind::Panic, reason));
     }
+
+    let reason = "something else has killed the child process; check `dmesg` for a lack of memory";
+    (!was_killed).then(|| Stop::Obstacle(reason.into()))
 }
 
 #[cfg(test)]

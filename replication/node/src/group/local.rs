@@ -17,10 +17,10 @@
 //! its changes become one log entry. A request is *brief* if it is short and never waits for the
 //! disk. `GroupHandle` forwards its methods to `Local`, and documents them.
 
-use std::os::fd::{AsFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
+use rustix::fd::OwnedFd;
 use strandline_engine::{Durability, Engine, Error, Index, KeyspaceId, Result};
 use strandline_replication::group::{
     Accepted, Execution, Failure, LogId, Proposal, Refusal, Round, Shared, Waiter, keyspace_entries,
@@ -276,7 +276,7 @@ impl Local {
     }
 
     pub(super) fn completion_fd(&self) -> std::io::Result<Option<OwnedFd>> {
-        self.db.log().completion_fd().map(|fd| fd.as_fd().try_clone_to_owned()).transpose()
+        self.db.log().completion_fd().map(|fd| fd.try_clone_to_owned()).transpose()
     }
 
     pub(super) fn poll_completions(&self) -> bool {

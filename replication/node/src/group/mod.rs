@@ -19,12 +19,12 @@ mod replicated;
 mod runner;
 mod worker;
 
-use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use rustix::fd::OwnedFd;
 use strandline_disk::Disk;
 use strandline_engine::{Durability, Engine, EngineOptions, Index};
 use strandline_replication::cluster::planner::LeaderAdvice;

@@ -35,9 +35,25 @@ pub fn steady_us() -> u64 {
         return simulation.steady_us();
     }
 
-    #[cfg(target_os = "linux")]
+    system_steady_us()
+}
+
+#[cfg(windows)]
+fn system_steady_us() -> u64 {
+    /// Like the time since the boot on Unix, the result is never near 0, which can mean "never".
+    const FIRST: Duration = Duration::from_secs(24 * 3600);
+    static START: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
+
+    let time = FIRST + START.get_or_init(std::time::Instant::now).elapsed();
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+#[cfg(unix)]
+#[inline]
+fn system_steady_us() -> u64 {
+    #[cfg(any(target_os = "linux", target_os = "android"))]
     let clock = rustix::time::ClockId::Boottime;
-    #[cfg(not(target_os = "linux"))]
+    #[cfg(not(any(target_os = "linux", target_os = "android")))]
     let clock = rustix::time::ClockId::Monotonic;
     let time = rustix::time::clock_gettime(clock);
     let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
@@ -72,19 +88,13 @@ impl Future for Delay {
 }
 
 /// Fills `bytes` with randomness that is suitable for secrets, or fails if the system has none.
-pub fn fill_randomly(mut bytes: &mut [u8]) -> io::Result<()> {
+pub fn fill_randomly(bytes: &mut [u8]) -> io::Result<()> {
     if let Some(simulation) = installed() {
         bytes.fill_with(|| simulation.draw().to_le_bytes()[0]);
         return Ok(());
     }
 
-    while !bytes.is_empty() {
-        match rustix::rand::getrandom(&mut *bytes, rustix::rand::GetRandomFlags::empty()) {
-            Err(rustix::io::Errno::INTR) => {}
-            filled => bytes = &mut bytes[filled?..],
-        }
-    }
-    Ok(())
+    getrandom::fill(bytes).map_err(|error| io::Error::other(error.to_string()))
 }
 
 /// A fast generator for entry seeds, jitter and sampling. It is not suitable for secrets.

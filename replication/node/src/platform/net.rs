@@ -6,7 +6,6 @@
 use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice, Write};
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
@@ -55,7 +54,8 @@ impl Port {
         }
 
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-        socket.set_reuse_address(true)?;
+        // On Windows, this option would let a second process take the port.
+        socket.set_reuse_address(cfg!(unix))?;
         if address.is_ipv6() {
             // Otherwise `::` also claims the IPv4 port and conflicts with `0.0.0.0`.
             socket.set_only_v6(address.ip().to_canonical().is_ipv6())?;
@@ -204,6 +204,17 @@ impl TcpStream {
         self.configure(|socket| socket.set_tcp_nodelay(is_on))
     }
 
+    /// Limits the unsent bytes in the kernel's buffer, on the systems that can.
+    pub(crate) fn limit_unsent(&self, len_max: u32) -> io::Result<()> {
+        #[cfg(any(target_os = "linux", target_os = "android"))]
+        return self.configure(|socket| socket.set_tcp_notsent_lowat(len_max));
+        #[cfg(not(any(target_os = "linux", target_os = "android")))]
+        {
+            let _ = len_max;
+            Err(ErrorKind::Unsupported.into())
+        }
+    }
+
     /// Removes the connection from its runtime.
     pub fn detach(self) -> io::Result<Detached> {
         Ok(Detached(match self.0 {
@@ -215,7 +226,7 @@ impl TcpStream {
     /// Moves the connection to the caller's runtime, for an owner that cannot give it up.
     pub fn move_to_this_thread(&mut self) -> io::Result<()> {
         if let Real(stream) = &mut self.0 {
-            let duplicate = stream.as_fd().try_clone_to_owned()?;
+            let duplicate = SockRef::from(&*stream).try_clone()?;
             *stream = tokio::net::TcpStream::from_std(duplicate.into())?;
         }
         Ok(())

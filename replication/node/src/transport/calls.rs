@@ -46,7 +46,7 @@ pub(super) async fn connect(address: &str) -> Result<(TcpStream, SocketAddr), Er
     let stream = stream.map_err(|_| Error::Timeout { operation })?.map_err(io_error(operation))?;
 
     // Without this option, large values on slow links can still delay heartbeats.
-    let _ = stream.configure(|socket| socket.set_tcp_notsent_lowat(UNSENT_LEN_MAX));
+    let _ = stream.limit_unsent(UNSENT_LEN_MAX);
     let resolved = stream.peer_addr().map_err(io_error(operation))?;
     Ok((stream, resolved))
 }

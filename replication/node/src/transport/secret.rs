@@ -9,12 +9,12 @@
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use hmac::{Hmac, KeyInit, Mac};
-use rustix::fs::{StatVfsMountFlags, fstatvfs};
 use sha2::Sha256;
+
+use crate::platform::disk::private::{Exposure, exposure};
 
 /// The minimum length in bytes. A shorter secret could be guessed from a recorded handshake.
 pub const SECRET_LEN_MIN: usize = 16;
@@ -51,14 +51,12 @@ pub enum Error {
         source: io::Error,
     },
     /// Other users can read or change the file.
-    #[error(
-        "the file mode {mode:04o} gives other users access to a secret; run: chmod 600 {path:?}"
-    )]
+    #[error("{reason}")]
     Open {
         /// The path of the file.
         path: PathBuf,
-        /// Its permission bits.
-        mode: u32,
+        /// Who has access, and the command that makes the file private.
+        reason: String,
     },
     /// The secret is shorter than [`SECRET_LEN_MIN`] or longer than [`SECRET_LEN_MAX`].
     #[error(
@@ -78,6 +76,8 @@ pub enum Error {
 /// - It is on a read-only mount or has no write permission. Kubernetes, Docker and systemd mount
 ///   secrets like this, with modes that the operator often cannot choose.
 /// - It belongs to another user and only its group can read it, like a key of the `ssl-cert` group.
+/// - On Windows, it has the attribute read-only. The system and administrators do not count as
+///   other users there.
 ///
 /// # Errors
 ///
@@ -86,20 +86,12 @@ pub fn open_private(path: &Path) -> Result<File, Error> {
     let failed = |source| Error::Read { path: path.to_owned(), source };
     let file = File::open(path).map_err(failed)?;
     // Check the open file rather than the path, which could be replaced in between.
-    let metadata = file.metadata().map_err(failed)?;
-    let mode = metadata.mode() & 0o7777;
-    let is_mounted = fstatvfs(&file).is_ok_and(|fs| fs.f_flag.contains(StatVfsMountFlags::RDONLY));
-    // The masks are: 0o027, group write or any access by others; 0o077, any access except by the
-    // owner; 0o222, any write permission; 0o004, readable by all.
-    let is_for_group = mode & 0o027 == 0 && metadata.uid() != rustix::process::geteuid().as_raw();
-    if mode & 0o077 == 0 || is_mounted || is_for_group {
-        return Ok(file);
-    }
-    if mode & 0o222 != 0 {
-        return Err(Error::Open { path: path.to_owned(), mode });
-    }
-    if mode & 0o004 != 0 {
-        tracing::warn!("{} holds a secret and is readable by all users", path.display());
+    match exposure(&file, path).map_err(failed)? {
+        Exposure::Private => {}
+        Exposure::ReadOnly => {
+            tracing::warn!("{} holds a secret and is readable by all users", path.display());
+        }
+        Exposure::Open(reason) => return Err(Error::Open { path: path.to_owned(), reason }),
     }
     Ok(file)
 }
@@ -187,8 +179,6 @@ pub(super) fn mac(key: &[u8]) -> Hmac<Sha256> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use hmac::Mac;
 
     use super::*;
@@ -203,7 +193,10 @@ mod tests {
     }
 
     #[test]
+    #[cfg(unix)] // The next test is the one for Windows.
     fn a_shared_file_is_refused_unless_it_is_read_only() {
+        use std::os::unix::fs::PermissionsExt;
+
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("secret");
         std::fs::write(&path, "0123456789abcdef\n").unwrap();
@@ -219,6 +212,22 @@ mod tests {
         }
         assert!(found[3..].iter().all(Result::is_ok));
         assert!(matches!(Secret::load(&path), Err(Error::Read { .. })));
+    }
+
+    #[test]
+    #[cfg(windows)]
+    fn a_file_that_everyone_can_read_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let [private, shared] = ["private", "shared"].map(|name| dir.path().join(name));
+        strandline_disk::platform::create_private_file(&private).unwrap();
+        open_private(&private).unwrap();
+
+        // Wine's `icacls` does nothing, but everyone can read a new file there.
+        std::fs::write(&shared, "").unwrap();
+        let mut icacls = std::process::Command::new("icacls");
+        icacls.arg(&shared).args(["/grant", "*S-1-1-0:R"]).output().unwrap();
+        let text = open_private(&shared).unwrap_err().to_string();
+        assert!(text.contains("icacls") && text.contains("S-1-1-0"), "{text}");
     }
 
     #[test]

@@ -96,13 +96,20 @@ pub(crate) fn unused_address() -> SocketAddr {
 /// Returns the certificate that all nodes of the tests use.
 #[cfg(feature = "tls")]
 pub(crate) fn tls() -> strandline_node::Tls {
-    use std::os::unix::fs::PermissionsExt;
-
     let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/tls");
     let [certificate, key, authority] =
         ["node.pem", "node.key", "authority.pem"].map(|name| dir.join(name));
     // Git does not preserve this mode.
-    std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).expect("the key exists");
+    #[cfg(unix)]
+    let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
+    // A key that others can read is accepted if it is read-only.
+    #[cfg(windows)]
+    let private = {
+        let mut permissions = key.metadata().expect("the key exists").permissions();
+        permissions.set_readonly(true);
+        permissions
+    };
+    std::fs::set_permissions(&key, private).expect("the key exists");
     strandline_node::Tls::load(&certificate, &key, &authority).expect("the files are valid")
 }
 

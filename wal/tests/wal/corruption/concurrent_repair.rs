@@ -1,6 +1,6 @@
 //! Operations that must not overtake a repair wait while the repair is blocked on the disk.
 
-use std::os::unix::fs::FileExt;
+use std::io::{Seek, SeekFrom, Write};
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -41,7 +41,9 @@ fn a_truncation_waits_for_a_repair() {
 
     // This offset is in the first record, after the header block.
     let first = dir.path().join("0000000000000001.segment");
-    std::fs::File::options().write(true).open(first).unwrap().write_all_at(&[0], 5000).unwrap();
+    let mut file = std::fs::File::options().write(true).open(first).unwrap();
+    file.seek(SeekFrom::Start(5000)).and_then(|_| file.write_all(&[0])).unwrap();
+    drop(file);
 
     std::thread::scope(|scope| {
         let closed = hooks.gate.write().unwrap();

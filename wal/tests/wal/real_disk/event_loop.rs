@@ -4,10 +4,10 @@
 //! one completes. The loop then calls `Wal::pump`, which collects the completions and submits the
 //! pending records. A missed wake-up shows as a timeout in `run_loop_until`.
 
-use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fd::BorrowedFd;
 
 use super::*;
 
@@ -42,7 +42,7 @@ fn completions_make_the_descriptor_readable() {
     on_every_sync_method(|disk, dir| {
         let queue = disk.event_queue().unwrap();
         let descriptor = queue.completion_fd().expect("an event queue has a descriptor");
-        assert!(descriptor.as_raw_fd() >= 0);
+        descriptor.try_clone_to_owned().expect("the descriptor is open");
         let file = log_file(disk, dir);
         file.allocate(1 << 21).unwrap();
         let depth = disk.profile().depth_max as u64;

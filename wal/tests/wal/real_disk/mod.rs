@@ -6,6 +6,8 @@ mod event_loop;
 mod files;
 #[cfg(target_os = "linux")]
 mod full_disk;
+// The crate `strandline-disk` tests the access lists of Windows.
+#[cfg(unix)]
 mod permissions;
 mod probe;
 #[cfg(target_os = "linux")]
@@ -13,8 +15,8 @@ mod shared_worker;
 mod vanished;
 mod write_queue;
 
-use std::io;
-use std::process::{Command, Output};
+#[cfg(unix)]
+use std::{io, process::Command, process::Output};
 
 use strandline_disk::real::probe::PREFERENCE_ORDER;
 use strandline_disk::{Buffer, DurableWrite, File, OpenMode, Submitted, SyncMethod};
@@ -22,6 +24,7 @@ use strandline_disk::{Buffer, DurableWrite, File, OpenMode, Submitted, SyncMetho
 use crate::common::*;
 
 /// The variable through which [`rerun_in_child`] passes a directory to the child.
+#[cfg(unix)]
 const CHILD_DIRECTORY: &str = "STRANDLINE_TEST_CHILD_DIRECTORY";
 
 /// Returns the temporary directory and, in exhaustive mode, also an in-memory file system.
@@ -52,6 +55,7 @@ fn on_every_sync_method(test: impl Fn(&RealDisk, &Path)) {
 
 /// Runs only the current test in a child process, through the command `wrapper`. The child gets
 /// an empty directory from [`child_directory`].
+#[cfg(unix)]
 fn rerun_in_child(wrapper: &[&str]) -> io::Result<Output> {
     let dir = tempfile::tempdir()?;
     Command::new(wrapper[0])
@@ -63,10 +67,12 @@ fn rerun_in_child(wrapper: &[&str]) -> io::Result<Output> {
 }
 
 /// Returns the test's directory if this process was started by [`rerun_in_child`].
+#[cfg(unix)]
 fn child_directory() -> Option<PathBuf> {
     std::env::var_os(CHILD_DIRECTORY).map(PathBuf::from)
 }
 
+#[cfg(unix)]
 fn assert_passed(child: &Output) {
     let output = String::from_utf8_lossy(&child.stdout);
     assert!(child.status.success() && output.contains("1 passed"), "{output}");

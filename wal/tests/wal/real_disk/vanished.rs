@@ -30,6 +30,7 @@ fn replace_directory(dir: &Path) {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "NTFS cannot rename or remove a directory with an open file")]
 fn a_log_stops_when_its_storage_vanishes() {
     let accidents: [fn(&Path); 6] = [
         remove_directory,

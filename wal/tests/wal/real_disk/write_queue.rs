@@ -157,7 +157,7 @@ fn unaligned_writes_are_rejected() {
         let queue = disk.write_queue().unwrap();
         let assert_rejected = |result: Result<()>| {
             let Err(Error::Io { path, source, .. }) = result else { panic!("{result:?}") };
-            assert_eq!((path, source.kind()), (dir.join("log"), io::ErrorKind::InvalidInput));
+            assert_eq!((path, source.kind()), (dir.join("log"), std::io::ErrorKind::InvalidInput));
         };
         for (offset, len) in [(1, 4096), (0, 100), (4095, 4097)] {
             assert_rejected(write_now(&*queue, DurableWrite { offset, ..piece(&file, 1, len) }));

@@ -32,7 +32,6 @@ mod report;
 use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -140,8 +139,7 @@ fn local_addresses(count: usize) -> Result<Vec<String>> {
 fn write_secret(session: &Session) -> Result<PathBuf> {
     let path = session.dir().join("secret");
     let write = || {
-        let mut file =
-            std::fs::File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+        let mut file = strandline_disk::platform::create_private_file(&path)?;
         write!(file, "{:032x}", u128::from_le_bytes(link::random_bytes()?))
     };
     write().map_err(Error::path("write", &path))?;

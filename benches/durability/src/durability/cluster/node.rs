@@ -3,7 +3,6 @@
 //! That process is a child of the command that the user has started on its machine. The command
 //! thus survives when the replica is killed, and either of the two can clean up after the other.
 
-use std::os::unix::process::CommandExt;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
@@ -55,7 +54,8 @@ impl Process {
         let mut command = crate::child("replica")?;
         let program = command.get_program().into();
         // In a process group of its own, it survives a SIGKILL for the group, and can clean up.
-        command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
+        strandline_cli_common::process::use_own_group(&mut command);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(|source| Error::Spawn { program, source })?;
 
         let (input, output) = child.stdout.take().zip(child.stdin.take()).expect("both are pipes");

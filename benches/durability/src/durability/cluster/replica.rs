@@ -3,9 +3,7 @@
 //! It reads its [`Setup`] from standard input, and then answers one [`Request`] after another on
 //! standard output. If its parent dies, it removes the directory of the run and ends.
 
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -172,7 +170,13 @@ pub(crate) fn serve_parent() -> Error {
     std::thread::spawn(move || {
         await_end();
         // Executing another program stops the threads of the store, which could create new files.
-        let _ = Command::new("rm").arg("-rf").arg(dir).exec();
+        #[cfg(unix)]
+        let _ = std::os::unix::process::CommandExt::exec(
+            std::process::Command::new("rm").arg("-rf").arg(dir),
+        );
+        // Windows cannot do that, and keeps the files that the store still has open.
+        #[cfg(windows)]
+        let _ = std::fs::remove_dir_all(dir);
         std::process::exit(EXIT_CANNOT.into());
     });
 

@@ -19,23 +19,30 @@
 //! The kernel says which mount holds a directory, so symbolic links, bind mounts and mounts that
 //! cover each other need no special care. All other facts come from `/proc` and `/sys`, and nothing
 //! is written. A layer that cannot be examined is assumed to be durable, so the absence of a
-//! warning proves nothing. That includes every mount on a system other than Linux.
+//! warning proves nothing. That includes every mount on a system other than 64-bit Linux.
 
+#[cfg(unix)]
 mod block_devices;
+#[cfg(unix)]
 mod mountinfo;
+#[cfg(unix)]
 mod overlay;
+#[cfg(unix)]
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::os::unix::fs::FileTypeExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
+#[cfg(unix)]
+use std::{fs, os::unix::fs::FileTypeExt, path::PathBuf};
 
+#[cfg(unix)]
 use self::block_devices::{Backing, BlockDevice};
+#[cfg(unix)]
 use self::mountinfo::{Entry, Syncs};
+#[cfg(unix)]
 use super::device::file_system_name;
 use crate::platform::{self, Location};
 
@@ -43,6 +50,7 @@ use crate::platform::{self, Location};
 const RECHECK_AFTER: Duration = Duration::from_secs(1);
 
 /// The most layers that are followed. Paths from another mount namespace could form a cycle.
+#[cfg(unix)]
 const LAYERS_MAX: usize = 12;
 
 /// The recent results, with the time of each check. The stores on a mount share one.
@@ -104,6 +112,13 @@ impl Mount {
         warning
     }
 
+    /// Windows has no table of mounts.
+    #[cfg(windows)]
+    fn check(&self) -> Option<String> {
+        None
+    }
+
+    #[cfg(unix)]
     fn check(&self) -> Option<String> {
         let system = System::read(Path::new("/"));
         let cause = system.check_mount(&system.entry_at(self.0), LAYERS_MAX)?;
@@ -113,12 +128,14 @@ impl Mount {
 
 /// The mounts and the block devices of a machine. Each `check` method returns the reason why a
 /// layer drops syncs, and looks at no more than `layers` layers.
+#[cfg(unix)]
 struct System {
     /// The directory that holds `proc` and `sys`.
     root: PathBuf,
     mounts: Vec<Entry>,
 }
 
+#[cfg(unix)]
 impl System {
     fn read(root: &Path) -> System {
         let table = fs::read(root.join("proc/self/mountinfo")).unwrap_or_default();

@@ -20,7 +20,6 @@ mod store;
 
 use std::fs::File;
 use std::io::Write as _;
-use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
@@ -66,7 +65,10 @@ pub(crate) fn run() -> strandline_cli_common::error::Result<bool> {
     let line = std::io::stdin().lines().next().and_then(|line| line.ok()).unwrap_or_default();
     let plan: Plan = serde_json::from_str(&line)
         .map_err(|_| Error::Usage { reason: "only `fuzz disk` can start this command".into() })?;
-    let output = std::io::stdout().as_fd().try_clone_to_owned();
+    #[cfg(unix)]
+    let output = std::os::fd::AsFd::as_fd(&std::io::stdout()).try_clone_to_owned();
+    #[cfg(windows)]
+    let output = std::os::windows::io::AsHandle::as_handle(&std::io::stdout()).try_clone_to_owned();
     let output = output.map_err(|source| Error::System { what: "standard output", source })?;
     OUTPUT.get_or_init(|| output.into());
 

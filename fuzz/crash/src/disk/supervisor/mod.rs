@@ -279,6 +279,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(windows, ignore = "it needs a Unix shell")]
     fn a_child_that_hangs_or_dies_is_a_finding() {
         let counts = serde_json::to_string(&Counts::default()).unwrap();
         let idle = format!(r#"echo '"Opening"'; echo '{{"Recovered":{counts}}}'; exec sleep 600"#);
@@ -299,12 +300,14 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(windows, ignore = "it needs a Unix shell")]
     fn a_child_that_something_else_kills_gives_no_verdict() {
         let error = outcome_with("kill -KILL $$", 1, PATIENCE).unwrap_err();
         assert!(error.to_string().contains("something else has killed"), "{error}");
     }
 
     #[test]
+    #[cfg_attr(windows, ignore = "it needs a Unix shell")]
     fn replicas_that_differ_are_a_finding() {
         for (digest, kind) in [("1", None), ("$$", Some(FailureKind::WrongAnswer))] {
             let script = format!(r#"echo '{{"Digest":'{digest}'}}'; exec sleep 600"#);

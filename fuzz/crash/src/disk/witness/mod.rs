@@ -23,7 +23,6 @@ mod server;
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::net::TcpStream;
-use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
@@ -87,6 +86,7 @@ impl Connection {
         let filled = self.0.get_ref().set_read_timeout(Some(time)).and_then(|()| self.0.fill_buf());
         filled.is_err_and(|error| {
             matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
+                || cfg!(windows) && error.kind() == ErrorKind::TimedOut
         })
     }
 
@@ -95,9 +95,16 @@ impl Connection {
         self.0.get_mut().write_all(b" ")
     }
 
-    /// Returns whether the peer's kernel has acknowledged all that was sent. Only Linux tells.
+    /// Windows does not tell whether the peer's kernel has acknowledged all that was sent.
+    #[cfg(windows)]
     fn is_all_acknowledged(&self) -> bool {
-        let socket = self.0.get_ref().as_raw_fd();
+        false
+    }
+
+    /// Returns whether the peer's kernel has acknowledged all that was sent. Only Linux tells.
+    #[cfg(unix)]
+    fn is_all_acknowledged(&self) -> bool {
+        let socket = std::os::fd::AsRawFd::as_raw_fd(self.0.get_ref());
         let mut pending: libc::c_int = 0;
         // SAFETY: The socket is open, and this request writes one `int` to the pointer.
         #[expect(unsafe_code, reason = "the standard library cannot read the send queue")]

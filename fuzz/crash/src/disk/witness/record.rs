@@ -25,7 +25,8 @@ pub(in crate::disk) struct Place {
 
 impl Place {
     pub(in crate::disk) fn here(dir: &Path) -> Place {
-        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
+        let host = host.or_else(|_| std::env::var("COMPUTERNAME")).unwrap_or_default();
         Place { host: host.trim().into(), dir: dir.into() }
     }
 }

@@ -3,6 +3,7 @@
 //! The log and the engine use the `Disk` that `open` returns. The other functions cover the small
 //! files and the directories that a node handles itself.
 
+pub(crate) mod private;
 mod reads;
 
 use std::fs::File;
@@ -11,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub use reads::spawn_read;
-use strandline_disk::{Disk, Mount, OpenMode, RealDisk, Result, SyncMethod, Volume};
+use strandline_disk::{Disk, Mount, OpenMode, RealDisk, Result, SyncMethod, Volume, platform};
 use strandline_engine::Engine;
 use strandline_replication::group::GroupId;
 
@@ -60,7 +61,7 @@ pub fn read_to_string(path: impl AsRef<Path>) -> io::Result<String> {
 /// Deletes a directory with its contents.
 pub fn remove_dir_all(dir: &Path) -> io::Result<()> {
     match installed() {
-        None => std::fs::remove_dir_all(dir),
+        None => platform::when_released(|| std::fs::remove_dir_all(dir)),
         Some(simulation) => simulation.remove_dir_all(dir).map_err(to_io),
     }
 }
@@ -68,7 +69,7 @@ pub fn remove_dir_all(dir: &Path) -> io::Result<()> {
 /// Opens a directory so that it can be locked. A simulated machine runs one process, and has no
 /// such locks.
 pub fn open_directory(dir: &Path) -> io::Result<Option<File>> {
-    installed().is_none().then(|| File::open(dir)).transpose()
+    installed().is_none().then(|| platform::open_directory(dir)).transpose()
 }
 
 /// Blocks for as long as the file system or the device is stalled, so that the caller can time it.
@@ -96,11 +97,7 @@ pub fn volume(dir: &Path) -> Option<Volume> {
         return simulation.disk().volume(dir);
     }
 
-    let size = rustix::fs::statvfs(dir).ok()?;
-    Some(Volume {
-        total: size.f_blocks.saturating_mul(size.f_frsize),
-        available: size.f_bavail.saturating_mul(size.f_frsize),
-    })
+    platform::volume(dir).ok()
 }
 
 /// Returns the mount that holds `dir`, if it is known.

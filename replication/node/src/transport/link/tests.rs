@@ -282,11 +282,19 @@ mod with_tls {
 
     /// Returns the identity of node `own` with the given certificate and authority.
     fn certified(own: u64, files: &str, authority: &str) -> Identity {
-        use std::os::unix::fs::PermissionsExt;
         let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/tls");
         let key = dir.join(format!("{files}.key"));
         // Git does not preserve this mode.
-        std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
+        #[cfg(unix)]
+        let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
+        // A key that others can read is accepted if it is read-only.
+        #[cfg(windows)]
+        let private = {
+            let mut permissions = key.metadata().expect("the key exists").permissions();
+            permissions.set_readonly(true);
+            permissions
+        };
+        std::fs::set_permissions(&key, private).unwrap();
         let certificate = dir.join(format!("{files}.pem"));
         let tls = Tls::load(&certificate, &key, &dir.join(authority)).unwrap();
         let security = Security { tls: Some(tls), ..Security::default() };

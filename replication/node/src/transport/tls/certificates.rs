@@ -10,7 +10,6 @@
 
 use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -21,9 +20,11 @@ use rcgen::{
     Issuer, KeyIdMethod, KeyUsagePurpose,
 };
 use sha2::Digest;
+use strandline_disk::platform::create_private_file;
 
 use super::files::{read_key, unreadable};
 use super::{Error, NODE_NAME, provider};
+use crate::platform::disk::private::create_public_file;
 
 const AUTHORITY_NAME: &str = "strandline authority";
 const DAY_S: u64 = 86_400;
@@ -158,12 +159,17 @@ fn save(stem: &Path, certificate: &rcgen::Certificate, key: &Key) -> Result<[Pat
     let paths = ["pem", "key"].map(|extension| stem.with_extension(extension));
     let mut buffer = [0; BUFFER_LEN];
     let private = key.private.to_pkcs8_der(&mut buffer).map_err(failed)?;
-    write_pem(&paths[1], "PRIVATE KEY", private, 0o600)?;
-    write_pem(&paths[0], "CERTIFICATE", certificate.der(), 0o644)?;
+    write_pem(&paths[1], "PRIVATE KEY", private, create_private_file)?;
+    write_pem(&paths[0], "CERTIFICATE", certificate.der(), create_public_file)?;
     Ok(paths)
 }
 
-fn write_pem(path: &Path, label: &str, der: &[u8], mode: u32) -> Result<(), Error> {
+fn write_pem(
+    path: &Path,
+    label: &str,
+    der: &[u8],
+    create: fn(&Path) -> io::Result<fs::File>,
+) -> Result<(), Error> {
     let failed = |source: io::Error| Error::Write { path: path.to_owned(), source };
     // Remove an existing file first, because overwriting it would keep its mode.
     match fs::remove_file(path) {
@@ -172,8 +178,7 @@ fn write_pem(path: &Path, label: &str, der: &[u8], mode: u32) -> Result<(), Erro
     }
     let format = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
     let text = pem::encode_config(&pem::Pem::new(label, der), format);
-    let file = fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
-    file.and_then(|mut file| file.write_all(text.as_bytes())).map_err(failed)
+    create(path).and_then(|mut file| file.write_all(text.as_bytes())).map_err(failed)
 }
 
 #[cfg(test)]

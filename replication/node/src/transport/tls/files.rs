@@ -1,7 +1,6 @@
 //! Reads certificates and keys, and reads them again when their files change.
 
 use std::fmt;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -10,18 +9,16 @@ use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::Error;
+use crate::platform::disk::private::{Version, version_of};
 use crate::sync::lock;
 use crate::transport::secret::open_private;
 
-/// The inode, length and change time of each file. It differs after a file is edited or replaced,
+/// The version of each file. It differs after a file is edited or replaced,
 /// including through a symbolic link, which is how Kubernetes updates a mounted secret.
-type Fingerprint = Vec<Option<(u64, u64, i64, i64)>>;
+type Fingerprint = Vec<Option<Version>>;
 
 fn fingerprint(paths: &[PathBuf]) -> Fingerprint {
-    let files = paths.iter().map(|path| path.metadata().ok());
-    files
-        .map(|file| file.map(|meta| (meta.ino(), meta.len(), meta.ctime(), meta.ctime_nsec())))
-        .collect()
+    paths.iter().map(|path| version_of(path)).collect()
 }
 
 /// A value that is built from files and rebuilt when they change.

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, Once};
 
-use crate::store::write::lock;
+use crate::sync::lock;
 
 /// The number of forks that lie between the process that first opened a store and this one.
 static FORKS: AtomicU64 = AtomicU64::new(0);
@@ -36,7 +36,8 @@ thread_local! {
 
 /// Returns a number that changes in the child of each later `fork`. Comparing process ids instead
 /// would add a system call to every read.
-pub(crate) fn count() -> u64 {
+#[inline]
+pub fn count() -> u64 {
     static REGISTERED: Once = Once::new();
     REGISTERED.call_once(|| {
         // SAFETY: the child's handler only uses an atomic and async-signal-safe system calls.
@@ -47,13 +48,14 @@ pub(crate) fn count() -> u64 {
 }
 
 /// While this exists, children do not inherit the files of a WAL or the sockets of an address.
-pub(crate) struct NotInherited {
+pub struct NotInherited {
     id: u64,
     forks: u64,
 }
 
 impl NotInherited {
-    pub(crate) fn new(log_dir: PathBuf, address: Option<SocketAddr>) -> Self {
+    /// Protects the files in `log_dir`, and the sockets that are bound to `address`.
+    pub fn new(log_dir: PathBuf, address: Option<SocketAddr>) -> Self {
         // The working directory may be another by the time of a fork.
         let log_dir = std::path::absolute(&log_dir).unwrap_or(log_dir);
         let forks = count();
