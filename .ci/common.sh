@@ -167,6 +167,45 @@ test_portably() {
         --skip a_cold_read_fetches_only_its_own_pages
 }
 
+# Installs Debian packages. RUNLEVEL=1 keeps Debian from starting the servers among them.
+install_packages() {
+    local as_root=()
+    [ "$(id -u)" = 0 ] || as_root=(sudo -n)
+    "${as_root[@]}" apt-get update -q &&
+        "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 apt-get install -yq --no-install-recommends "$@"
+}
+
+macos=aarch64-apple-darwin windows=x86_64-pc-windows-msvc
+oldest_rust=$(sed -n 's/^rust-version = "\(.*\)"/\1.0/p' Cargo.toml)
+# The features of the library that need no C compiler.
+pure_features=backup,encryption,replicated,s3,simulation,tls,typed
+
+# Usage: rustup_has_oldest TARGETS...
+rustup_has_oldest() {
+    have rustup &&
+        rustup toolchain install "$oldest_rust" --no-self-update --profile minimal --component rust-src "${@/#/--target=}"
+}
+
+# Usage: use_oldest_rust TARGETS...
+# Makes the rest of a check use the oldest supported Rust, or skips it. A standard library only works with
+# the compiler that built it, so both are installed together.
+use_oldest_rust() {
+    local prefix=$PWD/target/ci/rust-$oldest_rust
+    if [ ! -x "$prefix/bin/cargo" ] && have micromamba; then
+        micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge \
+            {rust,rust-src,rust-std-{$macos,$windows,aarch64-unknown-linux-gnu}}="$oldest_rust"
+    fi
+
+    if [ -x "$prefix/bin/cargo" ]; then
+        PATH=$prefix/bin:$PATH
+    elif rustup_has_oldest "$@"; then
+        export RUSTUP_TOOLCHAIN=$oldest_rust
+    else
+        skip "Rust $oldest_rust needs micromamba or rustup"
+        exit 77
+    fi
+}
+
 have cargo || . "$HOME/.cargo/env"
 
 # The step `install` puts the Python clients here.
