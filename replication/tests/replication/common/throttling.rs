@@ -46,6 +46,8 @@ struct Load {
     /// The entries that the writer has wanted to add, and those that it has added.
     wanted: u64,
     written: u64,
+    /// The largest lag of node 3 after any tick, in bytes.
+    lag_max: u64,
 }
 
 impl Load {
@@ -65,6 +67,7 @@ impl Load {
 
             self.carry(groups, carried);
             self.deliver_the_rest(groups);
+            self.lag_max = self.lag_max.max(lag_of_node_3(groups));
         }
     }
 
@@ -170,7 +173,9 @@ pub fn outrun_a_limping_voter() {
         let percent = load.take_percent();
         assert!(percent >= 67, "{percent}");
     }
-    assert!(lag_of_node_3(&groups) > 16 * MIB);
+
+    // Beyond this lag the voter gets a snapshot, which may already have arrived.
+    assert!(load.lag_max > 16 * MIB, "{}", load.lag_max);
 
     groups.queue.extend(load.link.drain(..).map(|append| (1, 3, append)));
     groups.settle();
