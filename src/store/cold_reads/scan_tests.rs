@@ -85,6 +85,22 @@ fn async_scans_return_what_blocking_ones_do() {
     }
 }
 
+/// The first batch ends after about 16 deleted keys. With one of these lengths, it ends on a row.
+#[test]
+fn a_batch_that_ends_among_deleted_keys_skips_no_row() {
+    for deleted in 1..40 {
+        let (_disk, db) = cold_store(Db::options().memory_budget(MemoryBudget::new(0)));
+        let mut batch = db.batch();
+        for key in 0..deleted {
+            batch.delete(&db, [key]).unwrap();
+        }
+        batch.commit().unwrap();
+
+        let mut pairs = block_on(db.iter_async());
+        assert_eq!(block_on(pairs.next()).unwrap().unwrap().0, [deleted]);
+    }
+}
+
 /// A canary affects its whole process, so this test runs in a process of its own.
 #[test]
 #[cfg(debug_assertions)]
@@ -98,7 +114,7 @@ fn the_canary_of_async_scans_is_caught() {
     }
 
     strandline_disk::canary::switch_on("library/async-scan-resumes-late");
-    assert!(std::panic::catch_unwind(async_scans_return_what_blocking_ones_do).is_err());
+    assert!(std::panic::catch_unwind(a_batch_that_ends_among_deleted_keys_skips_no_row).is_err());
 }
 
 #[test]
