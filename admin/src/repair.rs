@@ -140,7 +140,7 @@ fn repair(args: &RepairArgs, owner: &dyn Owner) -> Result<Report> {
     };
     let plan = |store: &OfflineStore| match store.scope() {
         Scope::Shared => Ok(Salvage::default()),
-        _ => Salvage::plan(&*store.scratch_disk(), &store.log(), needed),
+        _ => Salvage::plan(&*store.scratch_disk_for_log()?, &store.log(), needed),
     };
     let salvage = judged(plan(&store)?);
 

@@ -161,6 +161,16 @@ impl OfflineStore {
         strandline::copy_on_write(Arc::clone(&self.disk))
     }
 
+    /// Returns a [scratch disk](Self::scratch_disk) on which the selected group's log has the
+    /// segments that a start would find.
+    pub(crate) fn scratch_disk_for_log(&self) -> strandline_wal::Result<Arc<dyn Disk>> {
+        let disk = self.scratch_disk();
+        if self.log().is_dir() {
+            strandline_wal::settle(&*disk, &self.log())?;
+        }
+        Ok(disk)
+    }
+
     /// The selected group.
     pub fn group(&self) -> GroupId {
         self.group

@@ -219,7 +219,7 @@ impl Report {
             return Ok(());
         }
 
-        let found = strandline_wal::verify(&*store.scratch_disk(), &log)?;
+        let found = strandline_wal::verify(&*store.scratch_disk_for_log()?, &log)?;
         self.segments = found.segments;
         self.footers = found.footers;
         self.groups = found.groups;
@@ -241,7 +241,7 @@ impl Report {
         if self.log_corruptions.is_empty() {
             return Ok(true);
         }
-        let plan = Salvage::plan(&*store.scratch_disk(), &store.log(), Lsn(flushed + 1))?;
+        let plan = Salvage::plan(&*store.scratch_disk_for_log()?, &store.log(), Lsn(flushed + 1))?;
         Ok(!plan.is_needed() && plan.blocked_reason.is_none())
     }
 

@@ -276,9 +276,12 @@ impl Error {
     /// changed, and a later attempt may succeed.
     pub fn is_in_use(&self) -> bool {
         let Error::Io { operation: "rename" | "remove", source, .. } = self else { return false };
-        // These are `ERROR_ACCESS_DENIED` and `ERROR_SHARING_VIOLATION`.
-        source.kind() == io::ErrorKind::ResourceBusy
-            || cfg!(windows) && matches!(source.raw_os_error(), Some(5 | 32))
+        match source.raw_os_error() {
+            // These are `ERROR_ACCESS_DENIED` and `ERROR_SHARING_VIOLATION`. An `EBUSY` of Unix, as
+            // for a mount point, does not pass by itself.
+            Some(code) => cfg!(windows) && matches!(code, 5 | 32),
+            None => source.kind() == io::ErrorKind::ResourceBusy,
+        }
     }
 
     /// Whether a file or directory does not exist.

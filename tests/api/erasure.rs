@@ -446,3 +446,14 @@ fn erasures_on_all_nodes_lose_no_write_through_failovers() {
     });
     assert!(ERASURES.load(Ordering::Relaxed) > 0);
 }
+
+#[test]
+fn files_that_windows_had_not_finished_removing_are_erased() {
+    let dir = tempfile::tempdir().unwrap();
+    let db = Db::open(&dir).unwrap();
+    let tombstone = dir.path().join("removed-0-journal");
+    std::fs::write(&tombstone, "secret").unwrap();
+
+    db.erase_deleted().unwrap();
+    assert!(!tombstone.exists());
+}

@@ -69,6 +69,7 @@ pub use repair::salvage::{Positions, Salvage};
 pub use repair::scrub::Scrub;
 pub use repair::verify::{Verification, verify};
 pub use segments::removal::remove;
+pub use segments::replacement::settle;
 pub use stats::histogram::Histogram;
 pub use stats::{Space, Stats};
 pub use strandline_disk::{Disk, Error, RealDisk, Result, SyncMethod};

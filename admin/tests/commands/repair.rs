@@ -387,3 +387,15 @@ fn random_corruption_always_gets_a_report() {
     }
     assert!(run("repair --apply --lose-from 1", &dir).1["advice"].is_string());
 }
+
+/// A crash on Windows leaves this state, between the two renames that replace an open segment.
+#[test]
+fn a_segment_that_was_moved_away_for_its_replacement_is_not_missing() {
+    let dir = store(0);
+    let segment = segments(dir.path()).remove(1);
+    fs::rename(&segment, segment.with_extension("replaced")).unwrap();
+
+    expect("verify", &dir, 0);
+    apply("", &dir, 0, false);
+    assert_eq!(held(dir.path()).len(), 40);
+}

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, MutexGuard, TryLockError};
 use std::time::Duration;
 
-use strandline_disk::{Disk, canary, finish_removals, is_tombstone};
+use strandline_disk::{Disk, canary, finish_removals, is_tombstone, remove_name};
 use strandline_engine as engine;
 use strandline_engine::{Entry, EntryKind, Erasure, GroupId, Index, OpKind, TableHolder};
 
@@ -283,10 +283,22 @@ impl<'a> Call<'a> {
             disk.sync_dir(&incoming)?;
         }
 
+        // Windows keeps a removed file for as long as another program has it open. The directory may
+        // have been copied from there, so this is needed on any system.
+        for dir in [dir.to_owned(), group.log_dir(dir)] {
+            self.wait_for(|| {
+                for name in disk.list(&dir)?.iter().filter(|name| is_tombstone(name)) {
+                    remove_name(disk, &dir.join(name), &dir)?;
+                    disk.sync_dir(&dir)?;
+                }
+                Ok(held(find(disk, &dir, &is_tombstone)?))
+            })?;
+        }
+
         // The first two directories also have files of the program, and of other stores.
         let aside = format!("{group}.");
         let is_unknown = |name: &str| !is_known(name);
-        let searches: [(PathBuf, &dyn Fn(&str) -> bool); 5] = [
+        let searches: [(PathBuf, NameFilter<'_>); 5] = [
             (dir.to_owned(), &|name| name.starts_with("discarded-")),
             (GroupId::parent_dir(dir), &|name| name.starts_with(&aside)),
             (group.dir(dir), &is_unknown),
@@ -297,16 +309,6 @@ impl<'a> Call<'a> {
             if let Some(error) = held(find(disk, &dir, is_holder)?) {
                 return Err(error);
             }
-        }
-
-        // Windows keeps a removed file for as long as another program has it open.
-        for dir in [dir.to_owned(), group.log_dir(dir)].iter().filter(|_| disk.has_windows_rules())
-        {
-            self.wait_for(|| {
-                finish_removals(disk, dir)?;
-                let is_left = |name: &String| is_tombstone(name) || name.ends_with(".replaced");
-                Ok(held(disk.list(dir)?.into_iter().find(is_left).map(|name| dir.join(name))))
-            })?;
         }
         Ok(())
     }
@@ -329,8 +331,10 @@ impl<'a> Call<'a> {
     }
 }
 
+type NameFilter<'a> = &'a dyn Fn(&str) -> bool;
+
 /// Returns a file in `dir` whose name is wanted.
-fn find(disk: &dyn Disk, dir: &Path, is_wanted: &dyn Fn(&str) -> bool) -> Result<Option<PathBuf>> {
+fn find(disk: &dyn Disk, dir: &Path, is_wanted: NameFilter<'_>) -> Result<Option<PathBuf>> {
     Ok(disk.list(dir)?.into_iter().find(|name| is_wanted(name)).map(|name| dir.join(name)))
 }
 

@@ -39,6 +39,16 @@ pub(crate) fn remove_replaced(disk: &dyn Disk, dir: &Path, path: &Path) {
     }
 }
 
+/// Undoes or completes the replacements of segments that a crash has interrupted in `dir`, as
+/// opening the log does. Until then, [`verify`](crate::verify) may find a segment missing.
+///
+/// # Errors
+///
+/// Returns any error of the disk.
+pub fn settle(disk: &dyn Disk, dir: &Path) -> Result<()> {
+    settle_replacements(disk, dir, &disk.list(dir)?)
+}
+
 /// Undoes or completes the replacements that a crash has interrupted. `names` is the listing of
 /// `dir`. This runs on every system, because the directory may have been copied from Windows.
 pub(crate) fn settle_replacements(disk: &dyn Disk, dir: &Path, names: &[String]) -> Result<()> {
