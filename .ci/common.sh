@@ -193,7 +193,7 @@ use_oldest_rust() {
     local prefix=$PWD/target/ci/rust-$oldest_rust
     if [ ! -x "$prefix/bin/cargo" ] && have micromamba; then
         micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge \
-            {rust,rust-src,rust-std-{$macos,$windows,aarch64-unknown-linux-gnu}}="$oldest_rust"
+            {rust,rust-src,rust-std-{$macos,$windows,aarch64-unknown-linux-gnu}}="$oldest_rust" || rm -rf "$prefix"
     fi
 
     if [ -x "$prefix/bin/cargo" ]; then
