@@ -16,6 +16,7 @@ use crate::Options;
 use crate::compaction::{purge, rewrite};
 use crate::manifest::VALUES;
 use crate::manifest::version::Version;
+use crate::value::garbage::Usage;
 
 /// While disk space is scarce, garbage is reclaimed as soon as it exceeds this percentage.
 const SCARCE_GARBAGE_PERCENT: u32 = 5;
@@ -149,7 +150,14 @@ pub(crate) fn pick_manual(
     purge::remove_hidden(version, range_locks)
         .or_else(|| picker::pick_manual(&version.shape(), manual, options, range_locks))
         .or_else(|| dead_values(version))
-        .or_else(|| rewrite_values(version, &wanted, RewriteSize::Normal))
+        .or_else(|| {
+            // Garbage in newer files does not count, or steady overwrites would never let this end.
+            let usage = version.values.all().iter().map(|file| {
+                let is_new = file.table.meta().id >= manual.first_new_table;
+                if is_new { Usage { bytes: file.usage.live(), garbage: 0 } } else { file.usage }
+            });
+            rewrite_by_usage(version, &usage.collect::<Vec<_>>(), &wanted, RewriteSize::Normal)
+        })
         .or_else(|| {
             let mut files = version.values.tables().map(|file| file.meta());
             Some(picker::rewrite(VALUES, files.find(|file| manual.value_files.contains(&file.id))?))
@@ -169,15 +177,25 @@ fn dead_values(version: &Version) -> Option<Task> {
 }
 
 fn rewrite_values(version: &Version, options: &Options, size: RewriteSize) -> Option<Task> {
+    let usage: Vec<_> = version.values.all().iter().map(|file| file.usage).collect();
+    rewrite_by_usage(version, &usage, options, size)
+}
+
+/// Picks value files as if each had the corresponding item of `usage`.
+fn rewrite_by_usage(
+    version: &Version,
+    usage: &[Usage],
+    options: &Options,
+    size: RewriteSize,
+) -> Option<Task> {
     let files = version.values.all();
-    let usage: Vec<_> = files.iter().map(|file| file.usage).collect();
     // Keep the output no larger than that of a flush.
     let len_max = options.memtable_size.min(REWRITE_LEN_MAX);
     let live_max = match size {
         RewriteSize::Minimal => 0,
         RewriteSize::Normal => u64::try_from(len_max).ok()?,
     };
-    let run = &files[rewrite::pick(&usage, options.garbage_percent_max, live_max)?];
+    let run = &files[rewrite::pick(usage, options.garbage_percent_max, live_max)?];
     let tables = run.iter().map(|file| (VALUES, file.table.meta().id)).collect();
     Some(Task::Merge(Inputs { tables, to: VALUES, method: Method::All }))
 }

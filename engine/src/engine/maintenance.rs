@@ -176,7 +176,9 @@ impl Engine {
             self.compact_manually(&ManualCompaction {
                 range: FullRange::new(KeyspaceId(0), &Range::all()),
                 flushed: Index(0),
-                first_new_table: TableId(0),
+                first_new_table: TableId(
+                    self.inner.tree.storage.next_table.load(Ordering::Relaxed),
+                ),
                 garbage_percent_max: (percent - 1).max(1),
                 value_files: BTreeSet::new(),
                 cancel,
