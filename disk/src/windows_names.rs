@@ -20,7 +20,7 @@
 //! the new one is durable. A file is therefore removed by way of two *tombstone* names:
 //!
 //! ```text
-//! NAME ─ rename ─▶ removing-0-NAME ─ flush, rename ─▶ removed-0-NAME ─ remove
+//! NAME ─ rename ─▶ strandline-removing-0-NAME ─ flush, rename ─▶ strandline-removed-0-NAME ─ remove
 //! ```
 //!
 //! The first shows a later process that the flush may be missing. The second is never opened, which
@@ -35,9 +35,9 @@ use crate::real::directory::parent_of;
 use crate::{Disk, OpenMode, Result, canary, io_error};
 
 /// The prefix of a tombstone that may not have been flushed.
-const REMOVING: &str = "removing-";
+const REMOVING: &str = "strandline-removing-";
 /// The prefix of a tombstone whose former name is durably gone.
-const REMOVED: &str = "removed-";
+const REMOVED: &str = "strandline-removed-";
 /// The most tombstones that one name may have at a time.
 const TOMBSTONES_MAX: usize = 1000;
 

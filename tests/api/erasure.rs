@@ -448,12 +448,15 @@ fn erasures_on_all_nodes_lose_no_write_through_failovers() {
 }
 
 #[test]
-fn files_that_windows_had_not_finished_removing_are_erased() {
+fn tombstones_from_windows_are_erased_but_no_files_of_others() {
     let dir = tempfile::tempdir().unwrap();
     let db = Db::open(&dir).unwrap();
-    let tombstone = dir.path().join("removed-0-journal");
+    let tombstone = dir.path().join("strandline-removed-0-journal");
     std::fs::write(&tombstone, "secret").unwrap();
+    let own = dir.path().join("removed-1-users.log");
+    std::fs::write(&own, "a file of the program").unwrap();
+    std::fs::create_dir(dir.path().join("groups/1/log/lost+found")).unwrap();
 
     db.erase_deleted().unwrap();
-    assert!(!tombstone.exists());
+    assert!(!tombstone.exists() && own.exists());
 }

@@ -83,6 +83,9 @@ impl<'a> Call<'a> {
 
         // Every deletion that the call covers is in the log by now.
         let last = Index(self.engine.log().last().0);
+
+        // A feed may have been opened while the dead rows were deleted.
+        self.store.feeds().hold(self.engine);
         let mut erasure = self.engine.begin_erasure()?;
         self.wait_for(|| {
             self.engine.check_running()?;
@@ -340,7 +343,7 @@ fn find(disk: &dyn Disk, dir: &Path, is_wanted: NameFilter<'_>) -> Result<Option
 
 /// Returns whether a file below a group's directory holds no values, or another step erases it.
 fn is_known(name: &str) -> bool {
-    const NAMES: [&str; 9] = [
+    const NAMES: [&str; 10] = [
         "log",
         "state",
         "state.incoming",
@@ -350,6 +353,8 @@ fn is_known(name: &str) -> bool {
         "CURRENT",
         "LOCK",
         "WATERMARK",
+        // The log or the state may be the root of a file system.
+        "lost+found",
     ];
     const EXTENSIONS: [&str; 4] = ["table", "segment", "unfinished", "replacement"];
 
