@@ -20,7 +20,8 @@
 //! the new one is durable. A file is therefore removed by way of two *tombstone* names:
 //!
 //! ```text
-//! NAME ─ rename ─▶ strandline-removing-0-NAME ─ flush, rename ─▶ strandline-removed-0-NAME ─ remove
+//! NAME ─ rename ─▶ strandline-removing-0-NAME
+//!      ─ flush, rename ─▶ strandline-removed-0-NAME ─ remove
 //! ```
 //!
 //! The first shows a later process that the flush may be missing. The second is never opened, which

@@ -142,7 +142,7 @@ fn freeze_newest_segments(disk: &CopyOnWrite, log_dir: &Path) -> Result<()> {
     let entries = log_dir.read_dir().into_iter().flatten().flatten();
     let segments = entries.filter(|entry| entry.path().extension() == Some("segment".as_ref()));
     let mut by_time: Vec<_> = segments
-        .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
+        .filter_map(|entry| Some((entry.path().metadata().ok()?.modified().ok()?, entry.path())))
         .collect();
 
     by_time.sort_unstable();

@@ -28,7 +28,8 @@ fn run(arguments: &str, path: &Path) -> (i32, String) {
 /// Checks the exit code of a subcommand and a part of its output. Returns all of the output.
 #[track_caller]
 fn assert_exit((code, output): (i32, String), expected: i32, part: &str) -> String {
-    assert!(code == expected && output.contains(part), "exit code {code}: {output}");
+    let has_part = output.contains(part) || output.replace('\\', "/").contains(part);
+    assert!(code == expected && has_part, "exit code {code}: {output}");
     output
 }
 
@@ -41,7 +42,10 @@ fn contents(dir: &Path) -> Files {
         if path.is_dir() {
             found.extend(contents(&path));
         } else if !path.ends_with("LOCK") && !path.ends_with("RESERVE") {
-            found.insert(path.clone(), fs::read(path).unwrap());
+            // Windows refuses to read a locked file.
+            let is_locked = cfg!(windows) && path.ends_with("cluster-map.lock");
+            found
+                .insert(path.clone(), if is_locked { Vec::new() } else { fs::read(path).unwrap() });
         }
     }
     found

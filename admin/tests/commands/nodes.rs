@@ -68,7 +68,7 @@ impl Alone {
 
     /// Puts the current files back, and damages those whose path has `part`. Returns all files.
     fn damage(&self, part: &str, damage: Damage) -> Files {
-        let is_hit = |path: &Path| path.to_string_lossy().contains(part);
+        let is_hit = |path: &Path| path.to_string_lossy().replace('\\', "/").contains(part);
         let mut files = self.current.clone();
         files.retain(|path, _| !is_hit(path));
         let source = if damage == Damage::Outdated { &self.old } else { &self.current };
@@ -173,7 +173,7 @@ fn lost_replicas_are_findings_even_if_none_is_left() {
     fs::create_dir_all(alone.path("groups/2")).unwrap();
     for arguments in ["verify", "repair", "repair --apply --without-peers"] {
         let output = assert_exit(alone.run(arguments), 1, "groups/1: the cluster map lists");
-        assert!(output.contains("groups/2: the cluster map lists"), "{output}");
+        assert!(output.replace('\\', "/").contains("groups/2: the cluster map lists"), "{output}");
     }
 
     alone.damage("groups/2/log", Damage::Missing);
@@ -245,6 +245,7 @@ fn a_cluster_of_one_starts_after_a_permitted_loss() {
     // Closing may flush, so the files are taken while the node runs, as a crash would leave them.
     let mut files = contents(alone.dir.path());
     node.close().unwrap();
+    drop(db);
     for (_, bytes) in files.iter_mut().filter(|(path, _)| path.starts_with(alone.path("groups/1")))
     {
         if let Some(at) = bytes.windows(12).position(|window| window == b"will be lost") {

@@ -281,8 +281,10 @@ impl<'a> Call<'a> {
         // This is `INCOMING_DIR` of `strandline_replication`.
         let incoming = group.dir(dir).join("state.incoming");
         if disk.exists(&incoming)? {
-            finish_removals(disk, &incoming)?;
-            self.wait_for(|| Ok(held(find(disk, &incoming, &|_| true)?)))?;
+            self.wait_for(|| {
+                finish_removals(disk, &incoming)?;
+                Ok(held(find(disk, &incoming, &|_| true)?))
+            })?;
             disk.sync_dir(&incoming)?;
         }
 

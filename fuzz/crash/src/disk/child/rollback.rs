@@ -17,7 +17,8 @@ const INCOMING: &str = "state.incoming";
 pub(in crate::disk) fn find_rollback(plan: &Plan, synced: &Counts) -> Option<String> {
     // While a snapshot is installed, only Raft knows whether the log belongs to the state.
     let staging = GroupId::FIRST.dir(&plan.store_dir()).join(INCOMING);
-    if staging.read_dir().is_ok_and(|mut files| files.next().is_some()) {
+    let mut files = staging.read_dir().into_iter().flatten().flatten();
+    if files.any(|file| !strandline_disk::is_tombstone(&file.file_name().to_string_lossy())) {
         return None;
     }
 
