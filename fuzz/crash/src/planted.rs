@@ -56,6 +56,12 @@ impl Marks {
         for live in state.values().filter_map(<[u8]>::first_chunk) {
             marks.remove(live);
         }
+
+        // A value of 7 bytes has only the start of its mark, and in 1 of 256 files the next byte
+        // completes it. With fewer than 4 bytes that chance is negligible.
+        for short in state.values().filter(|value| (4..size_of::<Mark>()).contains(&value.len())) {
+            marks.retain(|mark| !mark.starts_with(short));
+        }
         Marks(Rc::new(marks))
     }
 

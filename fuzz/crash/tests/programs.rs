@@ -38,6 +38,14 @@ fn the_store_survives_every_kind_of_fault() {
     println!("{all:?}");
 }
 
+/// Regression: a live value of 7 bytes and the byte after it were taken for an erased value.
+#[test]
+fn a_short_value_is_not_taken_for_an_erased_one() {
+    let _turn = take_turn();
+    let seed = 233_795_978;
+    pass(seed, Program::from_seed(seed));
+}
+
 /// `STRANDLINE_STRIDE` sets the step between the operations that are tried, and
 /// `STRANDLINE_EXHAUSTIVE=1` lowers its default.
 #[test]
