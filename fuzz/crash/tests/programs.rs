@@ -149,7 +149,7 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         ("engine/compaction-drops-needed", 0),
         ("wal/position-not-covered", 1011),
         ("engine/rewrite-drops-live-value", 63),
-        ("wal/gap-acknowledged", 31),
+        ("wal/gap-acknowledged", 32),
         ("engine/block-verified-only-once", 466),
         ("disk/reserve-spent-on-growth", 34),
         ("disk/reserve-not-held", 34),
