@@ -1,4 +1,4 @@
-//! What the simulated disk refuses when it has the rules of Windows.
+//! The operations that the simulated disk refuses when it has the rules of Windows.
 //!
 //! The parent module lists the rules. A file is *open* while it has a user, under any of its names.
 //! A name is *doomed* if it was removed while its file is open. It goes when the last user does.

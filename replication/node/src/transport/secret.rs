@@ -55,7 +55,7 @@ pub enum Error {
     Open {
         /// The path of the file.
         path: PathBuf,
-        /// Who has access, and the command that makes the file private.
+        /// The accounts that have access, and the command that makes the file private.
         reason: String,
     },
     /// The secret is shorter than [`SECRET_LEN_MIN`] or longer than [`SECRET_LEN_MAX`].

@@ -69,7 +69,7 @@ impl Copies {
     }
 }
 
-/// Answers the question of a witness, unless this replica's own copy is in doubt.
+/// Answers the question of a witness, unless this replica's own copy may be incomplete.
 pub(crate) fn answer(core: &Core, witness: ReplicaId, output: &mut Output) {
     if core.lacks_state() || core.recovery_status() == RecoveryStatus::RecoveringTail {
         return;

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-/// Who can use a file besides its owner.
+/// The access that accounts other than the owner have to a file.
 pub(crate) enum Exposure {
     /// Nobody, or the file was evidently provided this way.
     Private,
