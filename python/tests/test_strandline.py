@@ -1,5 +1,6 @@
 """Tests of the Python package. Run `python -m unittest discover python/tests` after installing it."""
 
+import _thread
 import copy
 import multiprocessing
 import operator
@@ -13,6 +14,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import unittest
 from collections.abc import MutableMapping
@@ -288,6 +290,9 @@ class Store(Case):
         dropped = db.keyspace("dropped")
         db.drop_keyspace(dropped)
         closed.close()
+        # Windows does not let the directory of an open store be removed.
+        if sys.platform == "win32":
+            removed.close()
         # The open store creates and renames WAL segments while they are being removed.
         while os.path.exists(removed_path):
             shutil.rmtree(removed_path, ignore_errors=True)
@@ -310,6 +315,7 @@ class Store(Case):
         for handle in pickle.loads(pickled):
             self.assertRaises(FileNotFoundError, handle.get, b"key")
 
+    @unittest.skipUnless(hasattr(os, "fork"), "this system cannot fork")
     def test_a_forked_child_cannot_use_the_store(self):
         db = self.open()
         child = os.fork()
@@ -368,10 +374,10 @@ for number in itertools.count():
 
         # Without a majority, a call would raise `UnavailableError` after a minute.
         first.close()
-        self.addCleanup(signal.signal, signal.SIGALRM, signal.signal(signal.SIGALRM, signal.default_int_handler))
+        self.addCleanup(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
         for call in (lambda: second.put(b"later", b""), lambda: second.transact(len)):
             with self.assertRaises(KeyboardInterrupt):
-                signal.setitimer(signal.ITIMER_REAL, 0.2)
+                threading.Timer(0.2, _thread.interrupt_main).start()
                 call()
 
         lost = second.plan_recovery().silent_nodes
