@@ -28,6 +28,9 @@ pub fn set_paused(child: &Child, is_paused: bool) {
     let _ = kill_process(Pid::from_child(child), signal);
 }
 
+/// Does nothing here. A child notices the end of this process when its input closes.
+pub fn end_children_with_this_process() {}
+
 /// Keeps the signals for this process's group from reaching the child.
 pub fn use_own_group(command: &mut Command) {
     command.process_group(0);

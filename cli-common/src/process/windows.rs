@@ -45,10 +45,6 @@ pub fn is_kill(status: ExitStatus) -> bool {
 
 /// Stops or continues all threads of a child. It does nothing if the child has ended.
 pub fn set_paused(child: &Child, is_paused: bool) {
-    if is_paused {
-        end_with_this_process(child);
-    }
-
     // A thread can start another before it is stopped, so look again until none is new.
     let mut done = BTreeSet::new();
     loop {
@@ -88,26 +84,25 @@ fn threads_of(child: &Child) -> Vec<u32> {
     ids
 }
 
-/// Makes the system kill a child when this process ends, which a paused child cannot notice.
-fn end_with_this_process(child: &Child) {
+/// Makes the system kill all later children when this process ends. A paused child cannot notice that
+/// end, and every child is paused while it is being started.
+pub fn end_children_with_this_process() {
     static JOB: LazyLock<Option<OwnedHandle>> = LazyLock::new(|| {
         let mut limits = JOBOBJECT_EXTENDED_LIMIT_INFORMATION::default();
         limits.BasicLimitInformation.LimitFlags = JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE;
         let class = JobObjectExtendedLimitInformation;
         let len = size_of_val(&limits) as u32;
 
+        // A child inherits the job of its parent at the moment of its creation.
         // SAFETY: The new handle has no other owner, and `limits` has the type of `class`.
         unsafe {
             let job = owned(CreateJobObjectW(null(), null()))?;
             SetInformationJobObject(job.as_raw_handle(), class, (&raw const limits).cast(), len);
+            AssignProcessToJobObject(job.as_raw_handle(), GetCurrentProcess());
             Some(job)
         }
     });
-
-    if let Some(job) = &*JOB {
-        // SAFETY: Both handles are open.
-        unsafe { AssignProcessToJobObject(job.as_raw_handle(), child.as_raw_handle()) };
-    }
+    LazyLock::force(&JOB);
 }
 
 /// Takes over the handle that a system call has returned, unless the call has failed.

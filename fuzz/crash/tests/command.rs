@@ -246,6 +246,7 @@ fn nearly_all_writes_that_a_witness_hears_of_are_small() {
 }
 
 #[test]
+#[cfg(unix)] // On Windows, a listener on `[::]` accepts only IPv6.
 fn a_run_from_another_address_does_not_replace_a_record() {
     // IPv4 and IPv6 give this machine two addresses.
     if TcpListener::bind("[::1]:0").is_err() {

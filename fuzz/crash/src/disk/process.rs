@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use strandline_cli_common::error::{Error, Result};
-use strandline_cli_common::process::{is_kill, set_paused};
+use strandline_cli_common::process::{end_children_with_this_process, is_kill, set_paused};
 use strandline_disk::sync::lock;
 
 use super::life::{Activity, Event, Order, Plan, Role, Stop};
@@ -157,6 +157,7 @@ impl Process {
         plan: Plan,
         ledger: &Arc<Mutex<Ledger>>,
     ) -> Result<Process> {
+        end_children_with_this_process();
         let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let program = command.get_program().into();
         let mut child = spawned.map_err(|source| Error::Spawn { program, source })?;
