@@ -310,6 +310,15 @@ impl Reserve {
         self.spare.load(Ordering::Relaxed)
     }
 
+    /// Like [`spare`](Self::spare), for a log that decides how much to preallocate. A log opens before
+    /// its store is registered, and until then this is the free space of the volume.
+    pub fn spare_for_log(&self) -> u64 {
+        match self.spare() {
+            UNLIMITED => self.disk.volume(&self.dir).map_or(UNLIMITED, |volume| volume.available),
+            spare => spare,
+        }
+    }
+
     /// The bytes that a follower may use for entries that its leader has already accepted:
     /// `spare - ballast target / 2`. The rest is kept for receiving a snapshot.
     pub fn room(&self) -> u64 {

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use strandline_disk::simulated::{Random, SimulatedDisk, Survival};
-use strandline_engine::{Engine, Worked};
+use strandline_engine::{Engine, Worked, with_reserve};
 
-use crate::common::{KEYSPACE, defaults, open, options, work};
+use crate::common::{DIR, KEYSPACE, defaults, files, open, options, work};
 
 /// A new store's directory was created outside the `Disk` trait without syncing its parent, so a
 /// power cut lost the store and its first acknowledged writes.
@@ -73,6 +73,32 @@ fn a_deletion_takes_the_space_of_a_running_compaction() {
     for key in 0..200_u8 {
         assert!(engine.delete(KEYSPACE, &[key]).is_ok(), "{key}");
     }
+}
+
+/// A store that was opened on a full disk spent its reserve on free segments. It could then not
+/// flush, and refused writes for ever.
+#[test]
+fn opening_on_a_full_disk_leaves_most_of_the_reserve_for_flushes() {
+    let dir = Path::new(DIR);
+    let disk = SimulatedDisk::new(1);
+    disk.set_capacity(Some(32 << 20));
+    let open = || Engine::open_on_disk(with_reserve(disk.mount(), dir), dir, defaults()).unwrap();
+    let count_segments = || files(&disk, ".segment").len();
+
+    let engine = open();
+    let mut value = vec![0; 100 << 10];
+    for key in 0..10_u8 {
+        Random::new(key.into()).fill(&mut value);
+        engine.put(KEYSPACE, &[key], &value).unwrap();
+    }
+    engine.flush().unwrap();
+    engine.close().unwrap();
+    drop(engine);
+
+    disk.set_capacity(Some(disk.used()));
+    let before = count_segments();
+    let _engine = open();
+    assert_eq!(count_segments(), before + 1, "one segment follows the active one");
 }
 
 /// Deleted data was never reclaimed, because its tombstones were too small to trigger a compaction.

@@ -280,7 +280,7 @@ impl Shared {
 
     /// Does the file operations of `preallocate_one`. Returns whether more work remains.
     fn refill_pool(&self, files: &mut Files, pace: Pace<'_>) -> Result<bool> {
-        let space = self.disk.reserve().map(|reserve| (reserve.is_low(), reserve.spare()));
+        let space = self.disk.reserve().map(|reserve| (reserve.is_low(), reserve.spare_for_log()));
         {
             let core = &mut self.lock_now().core;
             if let Some((is_low, spare)) = space {

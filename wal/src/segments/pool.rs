@@ -129,7 +129,11 @@ impl SegmentPool {
         if self.is_resizing() && !self.ready.is_empty() {
             (self.staged.len() < STAGED_COUNT).then_some(self.sizer.target())
         } else {
-            (self.ready.len() < self.goal.max(self.wanted)).then_some(self.sizer.size())
+            // The owner cannot trim the log before it has flushed. Segments that nobody needs yet
+            // must not take the last space for that flush.
+            let goal =
+                if self.sizer.is_cramped() { self.goal.min(STAGED_COUNT) } else { self.goal };
+            (self.ready.len() < goal.max(self.wanted)).then_some(self.sizer.size())
         }
     }
 
@@ -152,7 +156,11 @@ impl SegmentPool {
 
     /// Whether the pool would accept this used segment for recycling.
     pub(super) fn has_room_for(&self, segment: &Segment) -> bool {
-        let has_room = !self.is_next_surplus() || self.may_keep_surplus(self.ready.len() + 1);
+        let has_room = if self.sizer.is_cramped() {
+            self.ready.len() < STAGED_COUNT.max(self.wanted)
+        } else {
+            !self.is_next_surplus() || self.may_keep_surplus(self.ready.len() + 1)
+        };
         let is_old = self.is_old(segment.id) && !canary!("wal/erasure-recycles-segments");
         segment.len == self.sizer.size() && has_room && !is_old
     }
@@ -438,5 +446,15 @@ mod tests {
         assert_eq!(kept(16 << 20, 600 << 20), 6);
         assert_eq!(kept(256 << 10, 100 << 30), 6);
         assert_eq!(kept(64 << 20, 100 << 30), 6);
+    }
+
+    /// Regression: free segments took the space of the flush without which the log is not trimmed.
+    #[test]
+    fn a_log_on_a_nearly_full_disk_keeps_only_the_next_segment_and_the_reserve() {
+        let mut pool = filled(256 << 10, 1 << 20);
+        assert_eq!((pool.len(), pool.next_size()), (2, None));
+
+        pool.request(2);
+        assert_eq!(pool.next_size(), Some(256 << 10), "an append gets what it needs");
     }
 }

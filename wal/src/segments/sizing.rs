@@ -115,6 +115,11 @@ impl SegmentSizer {
         has_grown && len <= self.spare / BUSY_POOL_DIVISOR
     }
 
+    /// Whether one segment takes more than a sixteenth of the spare disk space.
+    pub(super) fn is_cramped(&self) -> bool {
+        self.size / 2 > self.spare / SPARE_DIVISOR
+    }
+
     /// Counts `bytes` written to the log.
     pub(super) fn record_write(&mut self, now: Duration, bytes: u64) {
         if now.saturating_sub(self.window_start) > WINDOW {
@@ -177,7 +182,7 @@ impl SegmentSizer {
         self.is_promised &= !self.is_idle(now);
         let limit = self.spare / SPARE_DIVISOR;
         if self.target > limit {
-            let is_too_large = self.size / 2 > limit && !self.is_promised;
+            let is_too_large = self.is_cramped() && !self.is_promised;
             let fitting = self.sizes(self.min).take_while(|size| *size <= limit).last();
             self.target =
                 if is_too_large { fitting.unwrap_or(self.min) } else { self.target.min(self.size) };
