@@ -142,7 +142,7 @@ impl Target {
         let names = self.list("")?;
         let mut stores = vec![self.groups_among(&names)];
         let is_store = |name: &str| name.starts_with("store-") || name.starts_with("cluster-");
-        let has_name = self.url().rsplit('/').next().is_some_and(is_store);
+        let has_name = self.url().rsplit(std::path::is_separator).next().is_some_and(is_store);
         if self.is_encrypted() && !stores[0].is_empty() && !has_name {
             return Err(Error::InvalidInput(format!(
                 "encrypted backups are bound to the name of their directory, so {} must end with \

@@ -409,8 +409,7 @@ impl Replay<'_> {
         self.progress.expect(base.len());
         disk.create_dir_all(staging)?;
         for file in &base.files {
-            // A name with a slash could lead out of the staging directory.
-            if file.name.contains('/') {
+            if leaves_directory(&file.name) {
                 let reason = format!("a manifest names the file {}", file.name);
                 return Err(self.archive.invalid(format::BACKUPS, Invalid::Corrupt(reason)));
             }
@@ -549,5 +548,21 @@ impl Replay<'_> {
             self.db.wait(self.db.append(batch, Durability::Disk)?)?;
         }
         Ok(self.db.check_running()?)
+    }
+}
+
+/// Returns whether a file of this name could be outside its directory, on any system.
+fn leaves_directory(name: &str) -> bool {
+    name.contains(['/', '\\', ':'])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_manifest_names_no_file_outside_the_store() {
+        assert!(["../file", r"..\file", "C:file"].into_iter().all(leaves_directory));
+        assert!(!leaves_directory("0000000000000001.table"));
     }
 }

@@ -11,7 +11,7 @@ mod s3;
 mod time_limit;
 
 use std::fmt::Debug;
-use std::path::Path;
+use std::path::{Path, is_separator};
 use std::sync::Arc;
 
 use strandline_disk::{Disk, RealDisk, SyncMethod};
@@ -100,7 +100,7 @@ impl Target {
     /// Uses the directory `dir` on `disk`.
     pub fn on_disk(disk: Arc<dyn Disk>, dir: &Path) -> Target {
         let objects = Arc::new(directory::Directory::new(disk, dir));
-        let url = dir.display().to_string().trim_end_matches('/').to_owned();
+        let url = dir.display().to_string().trim_end_matches(is_separator).to_owned();
         Target { objects, prefix: String::new(), url, encryption: None }
     }
 
@@ -154,7 +154,7 @@ impl Target {
     /// this path. It leaves out the rest of the URL, so that backups can be copied elsewhere.
     fn path_of(&self, name: &str) -> String {
         let url = self.url_of(name);
-        url.rmatch_indices('/').nth(3).map_or(&*url, |(at, _)| &url[at + 1..]).to_owned()
+        url.rmatch_indices(is_separator).nth(3).map_or(&*url, |(at, _)| &url[at + 1..]).to_owned()
     }
 
     pub(crate) fn put(&self, name: &str, mut bytes: Vec<u8>) -> Result<()> {
@@ -206,4 +206,18 @@ impl Target {
 fn checked_len(len: u64) -> Outcome<usize> {
     let checked = usize::try_from(len).ok().filter(|_| len <= OBJECT_LEN_MAX);
     checked.ok_or_else(|| format!("it has {len} bytes, which is more than any backup object"))
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_disk::SimulatedDisk;
+
+    use super::*;
+
+    /// Regression: on Windows, the binding included the path before the store's directory.
+    #[test]
+    fn encryption_binds_an_object_only_to_its_path_from_the_store_on() {
+        let target = Target::on_disk(SimulatedDisk::new(1), &Path::new("backups").join("store-1"));
+        assert_eq!(target.path_of("group-1/log/name"), "store-1/group-1/log/name");
+    }
 }
