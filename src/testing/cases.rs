@@ -397,7 +397,11 @@ impl Outcome {
     /// its error is unknown, and may wrap the store's error or hold only its message.
     fn excuses(&self, stop: &Stop) -> bool {
         let (Outcome::Flip { path, .. }, Stop::Error(error)) = (self, stop) else { return false };
-        error.contains("Corruption") || error.contains(&*path.to_string_lossy())
+
+        // A path on Windows may have either separator, and `Debug` doubles each backslash.
+        let with_slashes = |text: &str| text.replace(r"\\", "/").replace('\\', "/");
+        let path = with_slashes(&path.to_string_lossy());
+        error.contains("Corruption") || with_slashes(error).contains(&path)
     }
 
     fn name(&self) -> String {

@@ -49,7 +49,7 @@ impl Promise for StoreCopy {
         // A restore downloads into `state.incoming/`. If a power cut brought files there back after
         // the restore has finished, nothing would ever delete them.
         for file in disk.files() {
-            let path = file.path.to_string_lossy();
+            let path = file.path.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/");
             ensure(!path.contains(".incoming/"), || format!("the restore has left {path}"))?;
         }
         self.store.check_at(disk, COPY)
