@@ -437,6 +437,7 @@ mod tests {
         };
         assert_eq!(verify_group(first).unwrap().other_corruptions, []);
         let text = verify_group(other).unwrap().text(other);
+        let text = text.replace(std::path::MAIN_SEPARATOR, "/");
         assert!(text.contains("groups/12/state") && text.contains("--group 12"), "{text}");
         assert!(verify_group(&StoreArgs { group: Some(5), ..args(&temp) }).is_err());
     }

@@ -594,6 +594,7 @@ fn the_limits_of_an_expiring_keyspace_count_only_the_bytes_of_the_caller() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows may not remove a directory with an open file")]
 fn a_reader_does_not_catch_up_with_another_store() {
     let dir = tempfile::tempdir().unwrap();
     let options = Db::options();
@@ -611,6 +612,7 @@ fn a_reader_does_not_catch_up_with_another_store() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "Windows may not remove a directory with an open file")]
 fn a_reader_does_not_go_back_to_an_older_copy_of_its_store() {
     let parent = tempfile::tempdir().unwrap();
     let [dir, copy] = ["store", "copy"].map(|name| parent.path().join(name));

@@ -150,7 +150,7 @@ fn a_journal_that_prevents_a_start_is_reported() {
     for number in 0..20 {
         db.put(format!("key{number}"), "unsynced").unwrap();
     }
-    let is_journal = |path: &PathBuf| path.to_string_lossy().contains("/unsynced-");
+    let is_journal = |path: &PathBuf| path.to_string_lossy().contains("unsynced-");
     let (path, mut bytes) =
         contents(live.path()).into_iter().find(|(path, _)| is_journal(path)).unwrap();
     let journal = dir.path().join(path.file_name().unwrap());

@@ -128,6 +128,7 @@ fn a_lost_end_is_reported_and_discarded_only_with_consent() {
         let first_lost = db.log().last().next();
         db.put(KeyspaceId::DEFAULT, b"lost", b"write").unwrap();
         db.close().unwrap();
+        drop(db);
         fs::write(newest, old).unwrap();
 
         let error = Engine::open(dir.path(), options()).map(drop).unwrap_err().to_string();
@@ -260,6 +261,7 @@ fn restarting_a_short_log_needs_confirmation() {
     let dir = store(40);
     let db = Engine::open(dir.path(), options()).unwrap();
     db.close().unwrap();
+    drop(db);
     let all = segments(dir.path());
     for path in &all[1..] {
         fs::remove_file(path).unwrap();

@@ -255,7 +255,7 @@ fn the_disk_reports_its_profile_and_the_state_of_its_files() {
 }
 
 #[test]
-#[should_panic(expected = "cannot corrupt /db/none")]
+#[should_panic(expected = "none: entity not found")]
 fn corrupting_a_missing_file_panics() {
     disk(1, Survival::NOTHING).flip_bit(&path("none"), 0);
 }

@@ -56,7 +56,7 @@ impl Machine {
             ["list", dir] => disk.list(Path::new(dir))?.join(" "),
             ["contents"] => {
                 let entry = |FileReport { path, .. }| {
-                    let name = path.strip_prefix(DIR).unwrap().display();
+                    let name = path.strip_prefix(DIR).unwrap().to_string_lossy().replace('\\', "/");
                     format!("{name}={}", describe(&disk.visible_content(&path).unwrap()))
                 };
                 disk.files().into_iter().map(entry).collect::<Vec<_>>().join(" ")

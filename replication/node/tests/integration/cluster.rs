@@ -82,8 +82,13 @@ pub(crate) fn unused_address() -> SocketAddr {
         let port = u16::try_from(10_000 + step % 20_000).expect("it is below 30,000");
         let address = SocketAddr::from(([127, 0, 0, 1], port));
 
-        // Some systems have only one loopback address. Their ports are used without a mark.
-        let mark = UdpSocket::bind(("127.0.0.2", port));
+        // Some systems have only one loopback address, and under Wine a mark would block the port.
+        // Their ports are used without a mark.
+        let mark = if cfg!(windows) {
+            Err(ErrorKind::Unsupported.into())
+        } else {
+            UdpSocket::bind(("127.0.0.2", port))
+        };
         let is_reserved = mark.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
         if !is_reserved && TcpListener::bind(address).is_ok() {
             HELD.lock().unwrap().extend(mark);

@@ -22,7 +22,7 @@ fn add(id: u64, address: &str) -> MapChange {
 
 #[test]
 fn a_joining_node_and_a_wiped_node_learn_the_map_from_their_peers() {
-    let (cluster, nodes) = start(3);
+    let (cluster, mut nodes) = start(3);
     let _joined = cluster.open(4);
     wait_for(|| nodes[0].map()?.nodes.get(&NodeId(4))?.directory);
 
@@ -30,7 +30,8 @@ fn a_joining_node_and_a_wiped_node_learn_the_map_from_their_peers() {
     // because its Paxos promises are gone.
     let lost = nodes[2].map().unwrap().nodes[&NodeId(3)].directory;
     nodes[2].close().unwrap();
-    std::fs::remove_dir_all(nodes[2].dir()).unwrap();
+    let dir = nodes.remove(2).dir().to_owned();
+    std::fs::remove_dir_all(dir).unwrap();
     let wiped = cluster.open(3);
     let map = wait_for(|| wiped.map().filter(|map| map.nodes[&NodeId(3)].directory != lost));
     assert_eq!((map.nodes.len(), map.acceptors.len()), (4, 3));

@@ -91,6 +91,7 @@ fn a_failed_deletion_is_retried_without_a_new_map() {
 
     // A plain file with the name that the directory must get makes the first attempt fail.
     let dir = group.id().dir(node.dir());
+    drop(group);
     let obstacle = dir.with_extension("deleted");
     std::fs::write(&obstacle, b"").unwrap();
     node.host_groups(cluster.options.clone(), |_, _| hosted(Counter)).unwrap();

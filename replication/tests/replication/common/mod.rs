@@ -60,7 +60,7 @@ pub fn group_file(name: &str) -> PathBuf {
 /// Deletes the files whose paths contain `part`.
 pub fn remove_files(disk: &SimulatedDisk, part: &str) {
     let mut files = disk.files();
-    files.retain(|file| file.path.to_string_lossy().contains(part));
+    files.retain(|file| file.path.to_string_lossy().replace('\\', "/").contains(part));
     assert!(!files.is_empty());
     for file in &files {
         disk.remove(&file.path).unwrap();

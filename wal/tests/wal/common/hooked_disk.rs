@@ -56,6 +56,9 @@ impl Disk for HookedDisk {
     fn write_queue(&self) -> Result<Box<dyn WriteQueue>> {
         self.inner.write_queue()
     }
+    fn has_windows_rules(&self) -> bool {
+        self.inner.has_windows_rules()
+    }
     fn profile(&self) -> Profile {
         self.inner.profile()
     }

@@ -98,7 +98,7 @@ fn described(disk: &SimulatedDisk) -> String {
     let (wal, recovery) = recover(&disk.fork(1), options()).unwrap();
     assert_eq!((recovery.closed, recovery.tail), (true, Tail::Clean));
     let inspected = segment_files(disk).into_keys().map(|path| inspect_segment(disk, &path));
-    let mut text = inspected.collect::<Result<String>>().unwrap();
+    let mut text = inspected.collect::<Result<String>>().unwrap().replace('\\', "/");
 
     let mut reader = wal.reader(wal.first());
     let mut next = wal.first().0;
