@@ -35,7 +35,7 @@ use std::sync::Arc;
 
 pub use strandline_backup::{
     Archive, Archiver, Backup, Catalog, Created, Error, GapMonitor, Key, Point, Progress, Pruned,
-    Restored, Result, Target, Verified,
+    Restored, Result, Retention, Target, Verified,
 };
 use strandline_backup::{EMBEDDED, Embedded, Restore, standalone_name};
 use strandline_disk::RealDisk;

@@ -32,6 +32,7 @@ mod lease;
 mod progress;
 mod prune;
 mod restore;
+mod retention;
 mod snapshot;
 mod target;
 mod verify;
@@ -43,6 +44,7 @@ pub use error::{Error, Result};
 pub use progress::Progress;
 pub use prune::Pruned;
 pub use restore::{Point, RESTORED_FILE, Restore, Restored};
+pub use retention::Retention;
 pub use target::{Key, Target};
 pub use verify::Verified;
 

@@ -1,7 +1,7 @@
 //! Deletes expired backups, and the objects that only they need.
 //!
 //! 1. Take a lease, so that no backup starts to use an object that is about to be deleted.
-//! 2. Read all manifests, and choose the backups to keep.
+//! 2. Read all manifests, and choose the backups to keep by the rule in `retention`.
 //! 3. List the objects that none of the kept backups needs.
 //! 4. Delete the expired manifests, and make that durable.
 //! 5. Delete the unused objects.
@@ -17,18 +17,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::format::{BACKUPS, CHUNKS, DETAILS, LEASES, LOG, SegmentName, TIPS};
 use crate::lease::{self, Holder, Lease};
-use crate::{Archive, Backup, Catalog, Error, Progress, Result};
-
-/// After the clock has gone back, backups from before that are kept until they are a day old. A
-/// clock that was ahead has expired keys too early, and only those backups still have them.
-const BEFORE_JUMP_KEPT_MS: u64 = 86_400_000;
+use crate::{Archive, Backup, Catalog, Error, Progress, Result, Retention};
 
 /// The result of pruning an archive.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Pruned {
-    /// The names of the expired backups.
+    /// The names of the backups that were deleted, or would be in a dry run.
     pub expired: Vec<String>,
+    /// How many of those are extra: an earlier backup and the log still restore all their moments.
+    pub extra: usize,
     /// The number of backups that remain.
     pub kept: usize,
     /// The number of objects that were deleted, or would be in a dry run.
@@ -36,16 +34,22 @@ pub struct Pruned {
 }
 
 impl Archive {
-    /// Keeps the newest `keep` backups with the log after them, and deletes everything else. The
-    /// backup that leads to the most recent state is always kept, and so are those of the last day
-    /// from before a jump of the clock. A dry run changes nothing.
+    /// Keeps the backups and the log that restore any moment of the period of `retention`, and
+    /// deletes everything else. Its newest backups are always kept, and so are the one that leads
+    /// to the most recent state and the last day before a jump of the clock. A dry run changes
+    /// nothing.
     ///
     /// # Errors
     ///
     /// [`Error::Busy`] while a backup or a restore is running, [`Error::Corrupt`] if a manifest or
     /// a tip is unreadable, because the objects that it needs are unknown, or [`Error::Target`].
-    pub fn prune(&self, keep: usize, is_dry_run: bool, progress: &Progress) -> Result<Pruned> {
-        if keep == 0 {
+    pub fn prune(
+        &self,
+        retention: Retention,
+        is_dry_run: bool,
+        progress: &Progress,
+    ) -> Result<Pruned> {
+        if retention.keep == 0 {
             return Err(Error::InvalidInput("at least one backup must be kept".into()));
         }
         // The lease comes before the catalog. A backup that finished between the two would
@@ -58,27 +62,24 @@ impl Archive {
         }
         self.check_tips(&catalog)?;
 
-        let latest = catalog.latest().map(Backup::name);
-        let (era, now_ms) = catalog.present();
-        let recent = now_ms.saturating_sub(BEFORE_JUMP_KEPT_MS)..=now_ms;
-        let precedes_jump =
-            |backup: &Backup| backup.0.era < era && recent.contains(&backup.time_ms());
-        let (old, new) = catalog.backups.split_at(catalog.backups.len().saturating_sub(keep));
-        let (mut kept, expired): (Vec<&Backup>, Vec<&Backup>) =
-            old.iter().partition(|backup| Some(backup.name()) == latest || precedes_jump(backup));
-        kept.extend(new);
+        let unexpired = retention.unexpired(&catalog);
+        let kept = self.without_extra(retention, &catalog, &unexpired)?;
+        let names: BTreeSet<String> = kept.iter().map(|backup| backup.name()).collect();
         assert!(
-            latest.is_none_or(|latest| kept.iter().any(|backup| backup.name() == latest)),
+            catalog.latest().is_none_or(|latest| names.contains(&latest.name())),
             "the most recent state stays restorable"
         );
 
-        let expired: Vec<String> = expired.into_iter().map(Backup::name).collect();
+        let all = catalog.backups.iter().map(Backup::name);
+        let expired: Vec<String> = all.filter(|name| !names.contains(name)).collect();
         let manifests: Vec<_> =
             expired.iter().map(|name| format!("{BACKUPS}/{name}.json")).collect();
         let unused = self.unused_objects(&catalog, &kept)?;
         assert_unneeded(&unused, &kept);
 
-        let pruned = Pruned { expired, kept: kept.len(), objects: manifests.len() + unused.len() };
+        let extra = unexpired.len() - kept.len();
+        let objects = manifests.len() + unused.len();
+        let pruned = Pruned { expired, extra, kept: kept.len(), objects };
         let Some(mut lease) = lease else { return Ok(pruned) };
         progress.expect(pruned.objects as u64);
         for keys in [manifests, unused] {
@@ -133,6 +134,28 @@ impl Archive {
             }
         }
         Ok(pruned)
+    }
+
+    /// Thins out the `unexpired` backups. One that was taken because an object had gone missing
+    /// stays, because the earlier backup cannot replace it.
+    fn without_extra<'a>(
+        &self,
+        retention: Retention,
+        catalog: &Catalog,
+        unexpired: &[&'a Backup],
+    ) -> Result<Vec<&'a Backup>> {
+        // None can be extra, and an object store charges for listings.
+        if unexpired.len() <= retention.keep {
+            return Ok(unexpired.to_vec());
+        }
+
+        let segments = self.segments()?;
+        let chunks: BTreeSet<String> = self.target.list(CHUNKS)?.into_iter().collect();
+        let leads_to = |Backup(earlier): &Backup, Backup(later): &Backup| {
+            (earlier.index..=segments.after_base(earlier).1).contains(&later.index)
+                && earlier.base.chunks().all(|chunk| chunks.contains(chunk))
+        };
+        Ok(retention.thin_out(catalog, unexpired, leads_to))
     }
 
     /// Returns the keys of the objects that none of the `kept` backups needs, other than manifests.

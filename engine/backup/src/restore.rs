@@ -357,7 +357,10 @@ fn choose(archive: &Archive, mut catalog: Catalog, point: &Point) -> Result<Back
     chosen.ok_or_else(|| {
         let url = archive.url();
         Error::NoBackup(match point {
-            Point::Backup(name) => format!("{url} holds no backup named {name}"),
+            Point::Backup(name) => format!(
+                "{url} holds no backup named {name}; if it has been thinned out, restore to its \
+                 time, or to its index, which ends the name"
+            ),
             _ => format!(
                 "the oldest backup in {url} is at index {} and time {}; choose a later point",
                 oldest.index(),

@@ -5,17 +5,18 @@
 //! *rival* is a store with another history that writes to the same archive.
 //!
 //! Two stores that get the same calls of `write` have the same entries, and so stand in for
-//! replicas. `prune(1, false, ..)` keeps one backup, and is not a dry run.
+//! replicas. `prune(ONE, false, ..)` keeps one backup, and is not a dry run.
 
 #![allow(clippy::unwrap_used)]
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use strandline_backup::{
-    Archive, Archiver, Backup, Embedded, Error, Point, Progress, Restore, Restored, Result, Source,
-    Target, details_at,
+    Archive, Archiver, Backup, Embedded, Error, Point, Progress, Restore, Restored, Result,
+    Retention, Source, Target, details_at,
 };
 use strandline_disk::simulated::{Fault, Random};
 use strandline_disk::{Disk, SimulatedDisk, replace_file};
@@ -24,6 +25,7 @@ use strandline_engine::{
 };
 
 const DIR: &str = "/store";
+const ONE: Retention = Retention { every: Duration::ZERO, keep: 1 };
 
 fn options() -> EngineOptions {
     let mut options = EngineOptions { background: false, ..EngineOptions::default() };
@@ -124,7 +126,7 @@ fn two_timelines() -> (Engine, Arc<SimulatedDisk>, Archiver, PathBuf) {
     let tip = tips.join(&target.list(tips).unwrap()[0]);
 
     // The name of a backup has its time in milliseconds.
-    std::thread::sleep(std::time::Duration::from_millis(5));
+    std::thread::sleep(Duration::from_millis(5));
     // The log is empty, so a second archiver starts a timeline of its own.
     archiver(&db, &target).backup(&Progress::default()).unwrap();
     (db, target, scheduled, tip)
@@ -133,7 +135,7 @@ fn two_timelines() -> (Engine, Arc<SimulatedDisk>, Archiver, PathBuf) {
 #[test]
 fn an_archiver_whose_backups_were_pruned_asks_for_a_new_backup() {
     let (db, target, mut scheduled, _) = two_timelines();
-    archive(&target).prune(1, false, &Progress::default()).unwrap();
+    archive(&target).prune(ONE, false, &Progress::default()).unwrap();
     write(&db, 0..1);
     assert!(matches!(scheduled.archive_log(), Err(Error::Gap(_))));
     assert_eq!(scheduled.times_ms(), None);
@@ -149,7 +151,7 @@ fn a_corrupt_tip_does_not_hide_the_newest_log() {
     target.corrupt(&tip, 20, b"!");
     let archive = archive(&target);
     assert!(matches!(restore(&archive, &Point::Latest), Err(Error::Corrupt { .. })));
-    assert!(matches!(archive.prune(1, false, &Progress::default()), Err(Error::Corrupt { .. })));
+    assert!(matches!(archive.prune(ONE, false, &Progress::default()), Err(Error::Corrupt { .. })));
 }
 
 type Hook<From, To> = Box<dyn Fn(&From) -> To + Send>;
@@ -228,7 +230,7 @@ fn details_that_change_after_a_backup_are_restored_too() {
 
     write(&db, 0..1);
     archiver.backup(&Progress::default()).unwrap();
-    archives[0].prune(1, false, &Progress::default()).unwrap();
+    archives[0].prune(ONE, false, &Progress::default()).unwrap();
     assert_eq!(target.list(dir).unwrap().len(), 1);
     assert_eq!(details_at(&archives, &Point::Latest).unwrap(), Some(4.into()));
 }
@@ -306,7 +308,7 @@ fn a_survivor_starts_a_new_timeline_if_the_entries_that_it_lacks_have_been_prune
     // shows that the timeline has it.
     write(&lost, 0..40);
     second.backup(&progress).unwrap();
-    archive.prune(1, false, &progress).unwrap();
+    archive.prune(ONE, false, &progress).unwrap();
     assert!(target.list(Path::new("/backups/store-1/group-1/log")).unwrap().is_empty());
 
     for key in 50..52 {
@@ -464,7 +466,8 @@ fn an_interrupted_backup_leaves_the_earlier_ones_restorable() {
 #[test]
 fn interrupted_pruning_leaves_every_listed_backup_restorable() {
     let (db, target, backups) = history();
-    let prune = |target: &Arc<SimulatedDisk>| archive(target).prune(1, false, &Progress::default());
+    let prune =
+        |target: &Arc<SimulatedDisk>| archive(target).prune(ONE, false, &Progress::default());
     with_each_fault(&target, prune, |target, _| {
         target.power_cut();
         let archive = archive(target);
@@ -472,7 +475,7 @@ fn interrupted_pruning_leaves_every_listed_backup_restorable() {
         assert_eq!(restore(&archive, &Point::Latest).unwrap(), db.digest().unwrap());
     });
     let files = target.files().len();
-    let planned = archive(&target).prune(1, true, &Progress::default()).unwrap();
+    let planned = archive(&target).prune(ONE, true, &Progress::default()).unwrap();
     assert_eq!(planned.expired, [backups[0].name(), backups[1].name()]);
     assert_eq!(target.files().len(), files);
     prune(&target).unwrap();
@@ -553,10 +556,44 @@ fn a_deleted_object_is_noticed_and_the_next_backup_does_without_it() {
         assert!(archiver.check_objects().unwrap_err().is_damage());
 
         // The name of a backup has its time in milliseconds.
-        std::thread::sleep(std::time::Duration::from_millis(5));
+        std::thread::sleep(Duration::from_millis(5));
         archiver.backup(&Progress::default()).unwrap();
         archiver.check_objects().unwrap();
         assert_eq!(restore(&archive(&target), &Point::Latest).unwrap(), db.digest().unwrap());
+    }
+}
+
+/// Regression: pruning kept a number of backups, so extra ones deleted the history.
+#[test]
+fn extra_backups_are_thinned_out_and_every_moment_stays_restorable() {
+    // An object of the first backup may go missing before the fourth is taken.
+    for lost in [None, Some("chunks"), Some("log")] {
+        let db = open(&SimulatedDisk::new(1));
+        let target = SimulatedDisk::new(2);
+        let archive = archive(&target);
+        let progress = Progress::default();
+        let retention = Retention { every: Duration::from_secs(3600), keep: 2 };
+        let mut archiver = archiver(&db, &target);
+
+        let mut states = Vec::new();
+        for round in 0..8 {
+            if let Some(dir) = lost.filter(|_| round == 3) {
+                let dir = Path::new("/backups/store-1/group-1").join(dir);
+                for name in target.list(&dir).unwrap() {
+                    target.remove(&dir.join(name)).unwrap();
+                }
+                states.clear();
+            }
+            states.push((write(&db, 0..40), db.digest().unwrap()));
+            archiver.backup(&progress).unwrap();
+            let pruned = archive.prune(retention, false, &progress).unwrap();
+            assert_eq!(pruned.extra, pruned.expired.len());
+        }
+
+        assert!(lost.is_some() || archive.catalog().unwrap().backups.len() == 3);
+        for (index, digest) in states {
+            assert_eq!(restore(&archive, &Point::Index(index)).unwrap(), digest, "{lost:?}");
+        }
     }
 }
 
@@ -566,11 +603,11 @@ fn pruning_waits_for_the_lease_of_a_restore() {
     let (archive, progress) = (archive(&target), Progress::default());
     let restore = Restore::begin(SimulatedDisk::new(6), Path::new(DIR)).unwrap();
     let prune_meanwhile = |_: &Backup| {
-        assert!(matches!(archive.prune(1, false, &progress), Err(Error::Busy { .. })));
+        assert!(matches!(archive.prune(ONE, false, &progress), Err(Error::Busy { .. })));
         Ok(None)
     };
     restore.group(&archive, &Point::Latest, options(), prune_meanwhile, &progress).unwrap();
-    assert_eq!(archive.prune(1, false, &progress).unwrap().kept, 1);
+    assert_eq!(archive.prune(ONE, false, &progress).unwrap().kept, 1);
 }
 
 /// Regression: a backup from a clock that was ahead stayed the newest, and a restore to a later
@@ -611,7 +648,7 @@ fn a_clock_that_was_wrong_for_a_moment_misleads_neither_restores_nor_pruning() {
         let expected = [Some(digests[0]), None, Some(digests[3]), Some(digests[5]), None];
         assert_eq!([5000, 20_000, 35_000, 50_000, 60_000].map(at), expected, "{wrong_ms}");
 
-        archive.prune(1, false, &Progress::default()).unwrap();
+        archive.prune(ONE, false, &Progress::default()).unwrap();
         let kept: Vec<_> = archive.catalog().unwrap().backups.iter().map(Backup::time_ms).collect();
         // Pruning also keeps the recent backup from before the jump, but not the misdated one.
         assert_eq!(kept, [START, START + 40_000]);
@@ -696,7 +733,7 @@ fn a_backup_that_hangs_gives_up_the_tables_that_have_been_replaced() {
     let await_true = |condition: &dyn Fn() -> bool| {
         while !condition() {
             assert!(!backup.is_finished());
-            std::thread::sleep(std::time::Duration::from_millis(10));
+            std::thread::sleep(Duration::from_millis(10));
         }
     };
     // The backup writes its own lease after it has taken its checkpoint.
@@ -786,7 +823,7 @@ mod encryption {
             for error in [
                 restore(archive, &Point::Latest).unwrap_err(),
                 archive.verify(&Progress::default()).unwrap_err(),
-                archive.prune(1, false, &Progress::default()).unwrap_err(),
+                archive.prune(ONE, false, &Progress::default()).unwrap_err(),
                 back_up(&db, &target, 1).unwrap_err(),
                 back_up(&db, &target, 2).unwrap_err(),
             ] {

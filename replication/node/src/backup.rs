@@ -26,7 +26,7 @@ use crate::{Application, GroupHandle, Node};
 
 pub use strandline_backup::{
     Archive, Archiver, Backup, Catalog, Created, Error, GapMonitor, Key, Point, Progress, Pruned,
-    Restored, Result, Target, Verified,
+    Restored, Result, Retention, Target, Verified,
 };
 
 #[doc(hidden)]

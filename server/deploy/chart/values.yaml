@@ -34,6 +34,7 @@ backup:
   to: ""
   # An existing ReadWriteMany claim, which all pods mount at /backups.
   claim: ""
+  # Any moment of the last `every` * `keep` can be restored, so raise `keep` when you shorten `every`.
   every: 1d
   keep: 7
   # Encrypts the backups with the key `backup-key` of `secret`.

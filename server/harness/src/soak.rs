@@ -109,7 +109,7 @@ impl SoakArgs {
         let needs_spare = faults.iter().any(|fault| fault.needs_a_directory());
         let nodes = Topology::Small.node_count() + u64::from(needs_spare);
         let logged = bytes + self.full_speed * FULL_SPEED_BYTES_PER_SECOND;
-        nodes * (bytes + bytes / 4 + logged.min(RESERVE_AND_LOG_BYTES) + NODE_BYTES) + 2 * bytes
+        nodes * (bytes + bytes / 4 + logged.min(RESERVE_AND_LOG_BYTES) + NODE_BYTES) + 3 * bytes
     }
 
     /// Writes the data and runs at full speed. Only then does it start the backups, which would

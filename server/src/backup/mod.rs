@@ -22,7 +22,9 @@ pub mod state;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use strandline_node::backup::{self, Archive, Archiver, Created, Error, Progress, Target};
+use strandline_node::backup::{
+    self, Archive, Archiver, Created, Error, Progress, Retention, Target,
+};
 use strandline_node::platform::clock::Instant;
 use strandline_node::{GroupId, Node, NodeId};
 use strandline_replication::cluster::Health;
@@ -186,31 +188,25 @@ fn back_up(
                 backups.core.events.emit(Event::BackupCompleted { group, name });
             }
             publish(backups, archiver, url, problem);
-            prune(backups, shared, archiver);
+            prune(backups, archiver);
         }
     });
     shared.is_backing_up.store(false, Ordering::Relaxed);
     created
 }
 
-/// Deletes the expired backups.
-///
-/// If slots have moved, a restore needs one moment that all archives cover. The previous backup is
-/// therefore kept until the other groups have been archived up to the newest.
-fn prune(backups: &Backups, shared: &SharedArchiver, archiver: &Archiver) {
+/// Deletes the expired and the extra backups.
+fn prune(backups: &Backups, archiver: &Archiver) {
     // The newest backups may be those of the other server.
     if rivalry(backups, archiver).is_some() {
         return;
     }
 
-    let keep = backups.core.config().backup_keep;
-    let needs_spare = keep == 1 && !have_others_caught_up(backups, archiver);
-    shared.has_spare_backup.store(needs_spare, Ordering::Relaxed);
-
+    let retention = backups.core.config().backup_retention();
     let archive = archiver.archive();
     let group = archiver.archive().group().0;
-    let pruned = archive.prune(keep + usize::from(needs_spare), false, &Progress::default());
-    match pruned.and_then(|_| prune_removed_groups(backups, archive, keep)) {
+    let pruned = archive.prune(retention, false, &Progress::default());
+    match pruned.and_then(|_| prune_removed_groups(backups, archive, retention)) {
         // The next backup prunes again.
         Ok(()) | Err(Error::Busy { .. }) => {}
         Err(error) => tracing::warn!(group, %error, "old backups were not pruned"),
@@ -219,7 +215,11 @@ fn prune(backups: &Backups, shared: &SharedArchiver, archiver: &Archiver) {
 
 /// Deletes the expired backups of the removed groups, if `own` is the archive of the cluster's
 /// first group. One group is enough, and this reads the manifests of all.
-fn prune_removed_groups(backups: &Backups, own: &Archive, keep: usize) -> backup::Result<()> {
+fn prune_removed_groups(
+    backups: &Backups,
+    own: &Archive,
+    retention: Retention,
+) -> backup::Result<()> {
     let groups = groups(backups);
     if backups.core.node().is_none() || groups.first() != Some(&own.group()) {
         return Ok(());
@@ -229,22 +229,13 @@ fn prune_removed_groups(backups: &Backups, own: &Archive, keep: usize) -> backup
         return Ok(());
     }
 
-    let counts = removed::backups_to_keep(&archives, keep, false)?;
+    let counts = removed::backups_to_keep(&archives, retention, false)?;
     for archive in archives.iter().filter(|archive| !groups.contains(&archive.group())) {
         if let Some(count) = counts.get(&archive.group()) {
             removed::prune(archive, *count, false, &Progress::default())?;
         }
     }
     Ok(())
-}
-
-/// Returns whether all other groups are archived up to the newest backup of `archiver`.
-fn have_others_caught_up(backups: &Backups, archiver: &Archiver) -> bool {
-    let Some((backup_ms, _)) = archiver.times_ms() else { return false };
-    let groups = groups(backups);
-    let known = lock(&backups.groups);
-    let mut others = groups.iter().filter(|group| **group != archiver.archive().group());
-    others.all(|group| known.get(group).is_some_and(|status| status.last_archive_ms >= backup_ms))
 }
 
 /// Tells this node and all others how far a group is backed up.

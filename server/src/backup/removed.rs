@@ -16,10 +16,12 @@
 use std::collections::BTreeMap;
 
 use strandline_node::GroupId;
-use strandline_node::backup::{Archive, Layout, Point, Progress, Pruned, Result};
+use strandline_node::backup::{
+    Archive, Backup, Layout, Point, Progress, Pruned, Result, Retention,
+};
 
 /// Returns the number of backups that each removed group among the `archives` of one cluster must
-/// keep, if the other groups keep `keep`. `will_prune` says that the caller is about to prune
+/// keep, if the other groups have `retention`. `will_prune` says that the caller is about to prune
 /// those. Otherwise all backups that they still have stay restorable.
 ///
 /// # Errors
@@ -27,7 +29,7 @@ use strandline_node::backup::{Archive, Layout, Point, Progress, Pruned, Result};
 /// If the target cannot be read.
 pub fn backups_to_keep(
     archives: &[Archive],
-    keep: usize,
+    retention: Retention,
     will_prune: bool,
 ) -> Result<BTreeMap<GroupId, usize>> {
     let mut counts = BTreeMap::new();
@@ -38,7 +40,9 @@ pub fn backups_to_keep(
     let Some(latest) = Layout::at(archives, &Point::Latest)? else { return Ok(counts) };
     let (removed, remaining): (Vec<_>, Vec<_>) =
         archives.iter().partition(|archive| is_removed(&latest, archive.group()));
-    let Some(horizon_ms) = horizon_ms(&remaining, keep, will_prune)? else { return Ok(counts) };
+    let Some(horizon_ms) = horizon_ms(&remaining, retention, will_prune)? else {
+        return Ok(counts);
+    };
 
     // Ids are never used again, so no later layout has a group that this one has lost.
     let layout = Layout::at(archives, &Point::Time(horizon_ms))?;
@@ -72,7 +76,7 @@ pub fn prune(
 ) -> Result<Pruned> {
     match count {
         0 => archive.prune_all(is_dry_run, progress),
-        _ => archive.prune(count, is_dry_run, progress),
+        _ => archive.prune(Retention::only_newest(count), is_dry_run, progress),
     }
 }
 
@@ -83,9 +87,13 @@ fn is_removed(layout: &Layout, group: GroupId) -> bool {
 
 /// Returns the time of the oldest backup that the `remaining` groups keep. It is `None` if earlier
 /// times may not have expired.
-fn horizon_ms(remaining: &[&Archive], keep: usize, will_prune: bool) -> Result<Option<u64>> {
+fn horizon_ms(
+    remaining: &[&Archive],
+    retention: Retention,
+    will_prune: bool,
+) -> Result<Option<u64>> {
     let mut times = Vec::new();
-    let mut has_full_set = false;
+    let mut is_period_filled = false;
     for archive in remaining {
         let catalog = archive.catalog()?;
         // Times say nothing about the order after the clock has gone back.
@@ -93,12 +101,15 @@ fn horizon_ms(remaining: &[&Archive], keep: usize, will_prune: bool) -> Result<O
             return Ok(None);
         }
 
-        let expired = if will_prune { catalog.backups.len().saturating_sub(keep) } else { 0 };
-        let kept = catalog.backups[expired..].iter().chain(catalog.latest());
-        times.extend(kept.map(|backup| backup.time_ms()).min());
-        has_full_set |= catalog.backups.len() >= keep;
+        let oldest = if will_prune {
+            retention.unexpired(&catalog).first().copied()
+        } else {
+            catalog.backups.first()
+        };
+        times.extend(oldest.map(Backup::time_ms));
+        is_period_filled |= retention.is_filled_by(&catalog);
     }
 
     // If all remaining groups are young, the removed ones have the history that is still wanted.
-    Ok(times.into_iter().min().filter(|_| has_full_set && keep > 0))
+    Ok(times.into_iter().min().filter(|_| is_period_filled && retention.keep > 0))
 }

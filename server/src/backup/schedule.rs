@@ -3,7 +3,7 @@
 //! Each group for which this node is responsible has a thread, so a slow upload or an unreachable
 //! target delays neither clients nor other groups. The schedule counts from the newest backup in
 //! the target, so restarts do not postpone it. From then on it uses the monotonic clock, so that a
-//! wall clock that jumps neither stops it nor makes extra backups push out the old ones.
+//! wall clock that jumps neither stops it nor causes extra backups.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,8 +17,8 @@ use strandline_node::platform::clock::{self, Instant};
 use strandline_node::platform::thread::{self, JoinHandle};
 
 use super::{
-    announce, back_up, candidates, check_complete, configured_url, groups, have_others_caught_up,
-    known_error, open_archiver, prune, publish, publish_error, rivalry,
+    announce, back_up, candidates, check_complete, configured_url, groups, known_error,
+    open_archiver, publish, publish_error, rivalry,
 };
 use crate::backup::state::{Age, Backups, Reporters, SharedArchiver, Worker};
 use crate::core::Store;
@@ -298,7 +298,7 @@ impl Schedule {
 
     /// Does whatever is due, and returns whether there was anything.
     fn work(&mut self) -> backup::Result<bool> {
-        // By a wrong clock, a backup could seem due, and would push out an older one.
+        // By a wrong clock, a backup could seem due, and would make the others seem older.
         if self.backups.core.store(self.group).is_some_and(|store| !store.group().knows_time()) {
             return Ok(false);
         }
@@ -306,11 +306,6 @@ impl Schedule {
         let mut slot = lock(&self.shared.archiver);
         let archiver = open_archiver(&self.backups, &mut slot, self.group, &self.url)?;
         self.shared.gaps.get_or_init(|| archiver.gap_monitor());
-        if self.shared.has_spare_backup.load(Ordering::Relaxed)
-            && have_others_caught_up(&self.backups, archiver)
-        {
-            prune(&self.backups, &self.shared, archiver);
-        }
 
         let every = self.backups.core.config().backup_every;
         let mut is_backup_due = |archiver: &Archiver| {

@@ -179,8 +179,6 @@ pub(crate) struct SharedArchiver {
     /// The schedule sets this when it has opened the archiver.
     pub(crate) gaps: OnceLock<GapMonitor>,
     pub(crate) is_backing_up: AtomicBool,
-    /// Whether a backup that has expired is still kept for the sake of other groups.
-    pub(crate) has_spare_backup: AtomicBool,
 }
 
 /// The reply to `BACKUP STATUS`.

@@ -41,7 +41,7 @@ pub use typed::{
     AuthClients, DebugAccess, LogFormat, LogLevel, Notified, Permissions, Rates, Share,
 };
 pub(crate) use value::is_in_host;
-pub use value::{Kind, split_address};
+pub use value::{Kind, parse_interval, split_address};
 
 /// The prefix of environment variables that hold settings.
 pub const ENV_PREFIX: &str = "STRANDLINE_";
@@ -487,6 +487,11 @@ impl Config {
     /// Reads the key that encrypts the backups, if there is one.
     pub(crate) fn backup_key(&self) -> strandline_backup::Result<Option<strandline_backup::Key>> {
         self.backup_key_file.as_deref().map(strandline_node::backup::read_key).transpose()
+    }
+
+    /// Returns the history that the scheduled backups keep.
+    pub(crate) fn backup_retention(&self) -> strandline_backup::Retention {
+        strandline_backup::Retention { every: self.backup_every, keep: self.backup_keep }
     }
 
     /// Builds the error that rejects the current value of a setting.

@@ -482,7 +482,7 @@ table! {
     own("backup-every", Kind::Interval, "1d", "Interval between backups, such as `15m` or `6h`.")
         .needs(Need::BACKUP_TO) => backup_every: Duration,
     own("backup-keep", Number(1, 100_000), "7",
-        "Backups that are kept. Any point after the oldest one can be restored.")
+        "Intervals of `backup-every` within which any moment can be restored.")
         .needs(Need::BACKUP_TO) => backup_keep: usize,
     startup("backup-key-file", Path, "",
         "File with the key that encrypts all backups. Use the same key on all nodes.")

@@ -112,7 +112,7 @@ pub(crate) fn is_in_host(character: char) -> bool {
 }
 
 /// Parses a time between a second and a year. A number without a unit counts seconds.
-pub(super) fn parse_interval(value: &str) -> Option<std::time::Duration> {
+pub fn parse_interval(value: &str) -> Option<std::time::Duration> {
     let seconds = value.parse().map(std::time::Duration::from_secs).ok();
     let interval = seconds.or_else(|| humantime::parse_duration(value).ok())?;
     (1..=366 * 24 * 3600).contains(&interval.as_secs()).then_some(interval)

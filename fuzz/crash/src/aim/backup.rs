@@ -14,7 +14,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_backup::{Archive, Archiver, Embedded, Point, Progress, Target};
+use strandline_backup::{Archive, Archiver, Embedded, Point, Progress, Retention, Target};
 use strandline_disk::SimulatedDisk;
 use strandline_engine::GroupId;
 
@@ -86,8 +86,11 @@ pub(super) fn back_up_and_restore(
 
     let mut recorder = Recorder::of_all(&target, "the pruning of backups");
 
-    // Keep one backup. `false` means that this is not a dry run.
-    archiver.archive().prune(1, false, &progress).or_fail("prune the backups")?;
+    // `false` means that this is not a dry run.
+    archiver
+        .archive()
+        .prune(Retention::only_newest(1), false, &progress)
+        .or_fail("prune the backups")?;
     end_call(&mut recorder, &store);
     moments.extend(recorder.finish());
 

@@ -1,13 +1,18 @@
 //! `strandline backup list`, `verify` and `prune`.
 
+use std::time::Duration;
+
 use clap::Args;
 use indicatif::HumanBytes;
 use serde_json::json;
 use strandline_backup::format_time;
-use strandline_cli_common::error::Result;
+use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::outln;
-use strandline_node::backup::{self, Archive, Backup, Catalog, Layout, Point, Progress, Verified};
+use strandline_node::backup::{
+    self, Archive, Backup, Catalog, Layout, Point, Progress, Pruned, Retention, Verified,
+};
 use strandline_server::backup::removed;
+use strandline_server::config::parse_interval;
 
 use super::{TargetArgs, backup_failed, with_progress};
 
@@ -16,12 +21,23 @@ use super::{TargetArgs, backup_failed, with_progress};
 pub(crate) struct PruneArgs {
     #[command(flatten)]
     target: TargetArgs,
-    /// The number of backups to keep of each group.
+    /// Keep every moment of this many intervals restorable, like the setting backup-keep.
     #[arg(long, value_name = "COUNT", default_value_t = 7)]
     keep: usize,
+    /// The interval, like the setting backup-every. With 0, only the newest --keep backups remain.
+    #[arg(long, value_name = "TIME", default_value = "1d", value_parser = parse_every)]
+    every: Duration,
+    /// Also delete the backups from before those intervals, whose moments are then lost.
+    #[arg(long)]
+    yes: bool,
     /// Show what would be deleted, and delete nothing.
     #[arg(long)]
     dry_run: bool,
+}
+
+fn parse_every(text: &str) -> std::result::Result<Duration, &'static str> {
+    let every = if text == "0" { Some(Duration::ZERO) } else { parse_interval(text) };
+    every.ok_or("give a time such as 90s, 15m, 6h or 1d, or 0")
 }
 
 /// Runs `operation` on every archive in the target.
@@ -152,22 +168,47 @@ fn problems_of_store(results: &[(Archive, Verified)]) -> Result<Vec<String>> {
     Ok(damage.chain(missing).collect())
 }
 
-pub(super) fn prune(args: &PruneArgs) -> Result<bool> {
-    let PruneArgs { target, keep, dry_run } = args;
-    let results = with_progress("pruning", target.json, |progress| {
+/// Prunes the archives of the only store in the target. Another store may have other settings.
+fn prune_store(args: &PruneArgs, is_dry_run: bool) -> Result<Vec<(Archive, Pruned)>> {
+    let retention = Retention { every: args.every, keep: args.keep };
+    with_progress("pruning", args.target.json, |progress| {
+        let archives = args.target.open()?.only_store()?;
+        let counts = removed::backups_to_keep(&archives, retention, true)?;
         let mut results = Vec::new();
-        for archives in target.open()?.stores()? {
-            let counts = removed::backups_to_keep(&archives, *keep, true)?;
-            for archive in archives {
-                let pruned = match counts.get(&archive.group()) {
-                    Some(count) => removed::prune(&archive, *count, *dry_run, progress)?,
-                    None => archive.prune(*keep, *dry_run, progress)?,
-                };
-                results.push((archive, pruned));
-            }
+        for archive in archives {
+            let pruned = match counts.get(&archive.group()) {
+                Some(count) => removed::prune(&archive, *count, is_dry_run, progress)?,
+                None => archive.prune(retention, is_dry_run, progress)?,
+            };
+            results.push((archive, pruned));
         }
         Ok(results)
-    })?;
+    })
+}
+
+/// Fails if pruning would lose a moment. The target does not tell which period the server keeps.
+fn check_nothing_is_lost(args: &PruneArgs) -> Result<()> {
+    let plan = prune_store(args, true)?;
+    let lost: usize = plan.iter().map(|(_, pruned)| pruned.expired.len() - pruned.extra).sum();
+    if lost == 0 {
+        return Ok(());
+    }
+
+    let reason = format!(
+        "this would delete {} without which the oldest moments cannot be restored; check that \
+         --keep and --every match the server's backup-keep and backup-every, and add --yes, or \
+         --dry-run to list the backups",
+        counted(lost, "backup")
+    );
+    Err(Error::Refused { reason })
+}
+
+pub(super) fn prune(args: &PruneArgs) -> Result<bool> {
+    let PruneArgs { target, yes, dry_run, .. } = args;
+    if !yes && !dry_run {
+        check_nothing_is_lost(args)?;
+    }
+    let results = prune_store(args, *dry_run)?;
 
     let mut archives = Vec::new();
     for (archive, pruned) in results {

@@ -235,7 +235,7 @@ def faults(run):
         fill(server, range(keys), -version - 1)
         kill_during(create, server)
         server.start()
-        kill_during(["backup", "prune", url, "--keep", "2"])
+        kill_during(["backup", "prune", url, "--keep", "2", "--every", "0", "--yes"])
         kill_during(["restore", url, run.path("partial")])
         if os.path.exists(run.path("partial/RESTORING")):
             assert "unfinished restore" in refusal(run, "partial")
@@ -245,7 +245,7 @@ def faults(run):
             drilled = run.cli("backup", "drill", url, "--at", backup["name"], "--temp-dir", run.directory)
             assert drilled["groups"][0]["digest"] == backup["digest"]
 
-    run.cli("backup", "prune", url, "--keep", "1")
+    run.cli("backup", "prune", url, "--keep", "1", "--every", "0", "--yes")
     objects = [path for path in glob.glob(f"{url}/*/*/*/*") if not path.endswith(".tmp")]
     for path in objects:
         with open(path, "r+b", buffering=0) as file:
