@@ -43,7 +43,8 @@ const POINT_LEN: usize = 65;
 ///
 /// # Errors
 ///
-/// Fails if a host is invalid, a file cannot be read or written, or the processor is too old.
+/// Fails if a host is invalid, a file cannot be read or written, or the processor is too old. It
+/// also fails instead of replacing a file that is not part of a renewal.
 pub fn make(dir: &Path, name: &str, hosts: &[&str], now_s: u64) -> Result<Vec<PathBuf>, Error> {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '-' | '_');
     if name.is_empty() || name == "authority" || !name.chars().all(is_plain) {
@@ -54,6 +55,7 @@ pub fn make(dir: &Path, name: &str, hosts: &[&str], now_s: u64) -> Result<Vec<Pa
     let names = [NODE_NAME].iter().chain(hosts).map(|host| alternative_name(host));
     let names = names.collect::<Result<Vec<_>, _>>()?;
 
+    check_renewal(dir, name)?;
     provider()?;
     let mut written = Vec::new();
     let key_path = dir.join("authority.key");
@@ -77,6 +79,30 @@ pub fn make(dir: &Path, name: &str, hosts: &[&str], now_s: u64) -> Result<Vec<Pa
     let certificate = params.signed_by(&key, &issuer).map_err(failed)?;
     written.extend(save(&dir.join(name), &certificate, &key)?);
     Ok(written)
+}
+
+/// Refuses to replace the files of an authority whose key is kept elsewhere. Running nodes would
+/// load the new ones, which nobody trusts. Also refuses to replace a key without a certificate,
+/// which may be that of the backups.
+fn check_renewal(dir: &Path, name: &str) -> Result<(), Error> {
+    let path = |stem: &str, extension: &str| dir.join(stem).with_extension(extension);
+    let required = [
+        (path("authority", "pem"), path("authority", "key")),
+        (path(name, "pem"), path("authority", "key")),
+        (path(name, "key"), path(name, "pem")),
+    ];
+
+    for (found, missing) in required {
+        if found.exists() && !missing.exists() {
+            return Err(Error::Generate(format!(
+                "{} would be replaced, but {} is missing; put that file back to renew the \
+                 certificate, or choose another directory",
+                found.display(),
+                missing.display()
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn alternative_name(host: &str) -> Result<rcgen::SanType, Error> {
