@@ -4,7 +4,7 @@
 //! Every node can answer `PSYNC`, so an export to a server is an [`import`] with the roles
 //! exchanged. A backup is restored into a temporary directory, and then yields the same snapshot.
 
-use std::io::{BufWriter, Write};
+use std::io::{BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -136,6 +136,7 @@ fn how_to_select(args: &ExportArgs) -> &'static str {
 fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint, dump: Dump) -> Result<()> {
     let path = Path::new(&args.to);
     let failed = |source| Error::Path { operation: "write", path: path.into(), source };
+    check_replaceable(path)?;
     // The file gets its name only when it is complete and durable.
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let file = tempfile::Builder::new().prefix(".strandline-export-").tempfile_in(dir);
@@ -185,6 +186,26 @@ fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint, dump: Dump
     }
     databases::print_others(&others, how_to_select(args));
     Ok(())
+}
+
+/// Refuses to replace anything but an earlier export. With `export` typed in place of `import`, the
+/// file may be the only copy of a Redis.
+fn check_replaceable(path: &Path) -> Result<()> {
+    let Ok(found) = path.metadata() else { return Ok(()) };
+    if found.is_file() {
+        let mut start = Vec::new();
+        let read = std::fs::File::open(path).and_then(|file| file.take(10).read_to_end(&mut start));
+        read.map_err(Error::path("read", path))?;
+        if start.is_empty() || Writer::has_written(&start) {
+            return Ok(());
+        }
+    }
+
+    let reason = format!(
+        "{} exists and is not an earlier export; move it away, or choose another file",
+        path.display()
+    );
+    Err(Error::Usage { reason })
 }
 
 /// Returns the oldest format that can hold the keys.

@@ -39,6 +39,13 @@ impl<'a> Writer<'a> {
         Ok(writer)
     }
 
+    /// Returns whether `start`, the first ten bytes of a file, can come from this writer. Redis and
+    /// Valkey put auxiliary fields after the header.
+    pub fn has_written(start: &[u8]) -> bool {
+        (start.starts_with(b"REDIS001") || start.starts_with(b"VALKEY080"))
+            && matches!(start.get(9), Some(&(SELECT_DATABASE | FUNCTION | END)))
+    }
+
     /// Writes a key. `expire_ms` is a Unix time in milliseconds.
     pub fn key(
         &mut self,
