@@ -83,7 +83,7 @@ fn the_previous_backup_is_kept_until_all_groups_are_archived_up_to_the_next() {
     let (blocked, aside) = (archive(&target, 2).join("backups"), node.dir.sibling("aside"));
     fs::rename(&blocked, &aside).unwrap();
     fs::write(&blocked, "").unwrap();
-    node.run("config set backup-every 1s");
+    node.run("config set backup-every 1s backup-keep 1");
 
     // A second backup shows that the pruning after the first one has ended.
     for _ in 0..2 {
