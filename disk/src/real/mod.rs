@@ -142,7 +142,12 @@ impl Disk for RealDisk {
 
     fn list(&self, dir: &Path) -> Result<Vec<String>> {
         blocking::assert_allowed("list");
-        with_descriptor(|| directory::list(&self.root.resolve(dir)?))
+        let mut names = with_descriptor(|| directory::list(&self.root.resolve(dir)?))?;
+
+        // The probe's file stays after a kill, and on Windows while another program has it open. It
+        // must not make an empty directory look used.
+        names.retain(|name| !name.starts_with(probe::measure::SCRATCH_PREFIX));
+        Ok(names)
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {

@@ -25,6 +25,9 @@ const BLOCKS: usize = 16;
 /// The size of a sector, which is the smallest alignment that a disk uses.
 pub(crate) const SECTOR: usize = 512;
 
+/// The start of the name that the file has until it is unlinked.
+pub(crate) const SCRATCH_PREFIX: &str = ".strandline-probe-";
+
 /// The number of file names to try before giving up.
 const NAMES_MAX: u64 = 1000;
 
@@ -120,7 +123,7 @@ fn create_unused(dir: &Path) -> Result<(PathBuf, RealFile)> {
     let mut attempts = 0;
     loop {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let path = dir.join(format!(".strandline-probe-{process}-{number}"));
+        let path = dir.join(format!("{SCRATCH_PREFIX}{process}-{number}"));
         match RealFile::open(&path, OpenMode::CreateLog, access) {
             Ok(file) => return Ok((path, file)),
             Err(Error::Io { source, .. })

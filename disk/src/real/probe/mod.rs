@@ -306,6 +306,16 @@ impl fmt::Display for ProbeReport {
 mod tests {
     use super::*;
 
+    /// Regression: a restore refused its new directory, because a scanner held the probe's file.
+    #[test]
+    fn a_file_that_a_probe_has_left_is_not_listed() {
+        use crate::{Disk, RealDisk};
+
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(format!("{}1-0", measure::SCRATCH_PREFIX)), b"").unwrap();
+        assert!(RealDisk::open(dir.path(), None).unwrap().list(dir.path()).unwrap().is_empty());
+    }
+
     fn works(sync_method: SyncMethod, per_second: u64) -> SyncMethodReport {
         let timing =
             Timing { writes: 1, median_micros: 1, p99_micros: 1, per_second: Some(per_second) };
