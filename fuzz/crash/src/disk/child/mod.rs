@@ -20,7 +20,7 @@ mod store;
 
 use std::fs::File;
 use std::io::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 use std::thread::Scope;
@@ -386,10 +386,24 @@ impl<'a> Life<'a> {
         }
     }
 
+    fn new_copy_path(&self) -> PathBuf {
+        static COPIES: AtomicU64 = AtomicU64::new(0);
+        self.plan.dir.join(COPY).join(COPIES.fetch_add(1, SeqCst).to_string())
+    }
+
     fn checkpoint(&self, check: impl FnOnce(&store::View<'_>, &Counts) -> Result) -> Result {
         let promised = self.acknowledged();
-        self.store.db().checkpoint(self.plan.dir.join(COPY))?;
-        self.check_copy(&promised, check).map_err(|stop| stop.during("in a checkpoint"))?;
+        let copy = self.new_copy_path();
+        self.store.db().checkpoint(&copy)?;
+        self.check_copy(&copy, &promised, check).map_err(|stop| stop.during("in a checkpoint"))?;
+
+        if cfg!(windows) {
+            // Wine keeps a removed hard link for as long as the store has its table open. The parent
+            // removes the rest when this process has ended.
+            let _ = std::fs::remove_dir_all(&copy);
+        } else {
+            remove(&copy)?;
+        }
         done(Activity::Checkpoint);
         Ok(())
     }
@@ -424,7 +438,7 @@ impl<'a> Life<'a> {
         };
         drop(archiver);
 
-        let copy = self.plan.dir.join(COPY);
+        let copy = self.new_copy_path();
         let disk = RealDisk::open(&copy, None).map_err(strandline::Error::from)?;
         let progress = Progress::default();
         let restore = Restore::begin(Arc::new(disk), &copy)?;
@@ -438,22 +452,23 @@ impl<'a> Life<'a> {
         restore.finish(None)?;
         remove(&url)?;
 
-        let checked = self.check_copy(&promised, |view, counts| view.check_all(counts));
+        let checked = self.check_copy(&copy, &promised, |view, counts| view.check_all(counts));
         checked.map_err(|stop| stop.during("in a restored backup"))?;
+        remove(&copy)?;
         done(Activity::Backup);
         Ok(())
     }
 
-    /// Checks a checkpoint or a restored backup, and removes it if it is right.
+    /// Checks a checkpoint or a restored backup.
     fn check_copy(
         &self,
+        path: &Path,
         promised: &Counts,
         check: impl FnOnce(&store::View<'_>, &Counts) -> Result,
     ) -> Result {
-        let path = self.plan.dir.join(COPY);
         let options = Db::options().create(false);
         let options = options.with_engine(|options| options.engine.block_cache_size = 8 << 20);
-        let copy = Store::new(options.open(&path)?, self.plan.workload)?;
+        let copy = Store::new(options.open(path)?, self.plan.workload)?;
 
         let view = copy.view();
         let counts = view.counts()?;
@@ -462,8 +477,7 @@ impl<'a> Life<'a> {
 
         drop(view);
         copy.close()?;
-        drop(copy);
-        remove(&path)
+        Ok(())
     }
 }
 
