@@ -50,14 +50,20 @@ pub(crate) fn create_all(dir: &Path) -> Result<()> {
     let mut deepest = dir.to_path_buf();
     while !exists(&deepest)? {
         let parent = parent_of(&deepest).to_path_buf();
+        // On Windows even the root can be missing: a drive or a network share.
+        if parent == deepest {
+            return Err(io_error("create directory", dir, 0, io::ErrorKind::NotFound.into()));
+        }
         missing.push(std::mem::replace(&mut deepest, parent));
     }
+
     match sync_name(&deepest) {
         // `deepest` may come from an earlier call that crashed before its sync. If its parent
         // cannot be read or synced, assume that another program created it.
         Err(Error::Io { source, .. }) if is_unsyncable(source.kind()) => {}
         other => other?,
     }
+
     for dir in missing.iter().rev() {
         match platform::create_private_dir(dir) {
             Ok(()) => {}
@@ -104,5 +110,14 @@ mod tests {
         assert_eq!(parent_of(Path::new("a")), Path::new("."));
         assert_eq!(parent_of(Path::new("/a")), Path::new("/"));
         assert_eq!(parent_of(Path::new("/")), Path::new("/"));
+    }
+
+    /// Regression: the search for an existing parent never ended, and used up the memory.
+    #[test]
+    #[cfg(windows)]
+    fn a_directory_on_a_missing_drive_is_not_created() {
+        let mut drives = ('D'..='Y').rev().map(|letter| PathBuf::from(format!(r"{letter}:\")));
+        let missing = drives.find(|drive| !drive.exists()).unwrap();
+        create_all(&missing.join("store")).unwrap_err();
     }
 }
