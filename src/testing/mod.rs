@@ -196,8 +196,11 @@ impl TestDisk {
     fn note_opening(&self, path: &Path) {
         let mut opened = lock(&self.opened);
         if opened.paths.insert(path.into()) {
+            // A simulated disk lists its files without the drive that a path has on Windows.
+            let parts = path.components().filter(|part| !matches!(part, Component::Prefix(_)));
+            let dir: PathBuf = parts.collect();
             opened.has_found_store |=
-                self.disk.files().iter().any(|file| file.path.starts_with(path));
+                self.disk.files().iter().any(|file| file.path.starts_with(&dir));
         }
     }
 
