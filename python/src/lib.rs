@@ -3,6 +3,7 @@
 //! Every call that can wait releases the global interpreter lock (GIL), so that threads share
 //! fsyncs. Locks of this module are taken only without the GIL, which rules out a deadlock with it.
 
+mod handle;
 mod testing;
 mod waiting;
 
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound as Limit;
 use std::path::PathBuf;
 use std::ptr::NonNull;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use pyo3::exceptions::{PyException, PyFileNotFoundError, PyValueError};
@@ -22,6 +23,7 @@ use strandline::replicated::{self, NodeOptions, Tls, TlsStage};
 use strandline::{Change, Db, Durability, Error, MemoryBudget, Position, Readable};
 use strandline_disk::sync::lock;
 
+use handle::{Handle, Keyspaces};
 use waiting::Waiting;
 
 /// An error on its way to Python.
@@ -173,12 +175,12 @@ impl Node {
 }
 
 #[pyclass(frozen)]
-struct Keyspace(strandline::Keyspace);
+struct Keyspace(Arc<Handle<strandline::Keyspace>>);
 
 #[pymethods]
 impl Keyspace {
-    fn name(&self) -> String {
-        self.0.current_name()
+    fn name(&self) -> Result<String> {
+        Ok(self.0.get()?.current_name())
     }
 }
 
@@ -186,19 +188,30 @@ impl Keyspace {
 /// writes that they support.
 #[pyclass(frozen, subclass)]
 struct Store {
-    db: Db,
-    node: Option<replicated::Node>,
+    db: Handle<Db>,
+    node: Option<Handle<replicated::Node>>,
+    keyspaces: Keyspaces,
     waiting: Waiting,
 }
 
 impl Store {
+    fn of(db: Db, node: Option<replicated::Node>) -> Self {
+        let waiting = Waiting { uses_network: node.is_some() };
+        let node = node.map(Handle::new);
+        Self { db: Handle::new(db), node, keyspaces: Keyspaces::default(), waiting }
+    }
+
+    fn handle_for(&self, keyspace: strandline::Keyspace) -> Keyspace {
+        Keyspace(self.keyspaces.add(keyspace))
+    }
+
     /// Runs a call that may wait for other nodes.
     fn call<T: Send + 'static>(
         &self,
         py: Python<'_>,
         work: impl FnOnce(Db) -> strandline::Result<T> + Send + 'static,
     ) -> Result<T> {
-        let db = self.db.clone();
+        let db = self.db.get()?;
         self.waiting.run(py, || work(db))
     }
 
@@ -209,12 +222,12 @@ impl Store {
         keyspace: &Keyspace,
         work: impl FnOnce(strandline::Keyspace) -> strandline::Result<T> + Send + 'static,
     ) -> Result<T> {
-        let keyspace = keyspace.0.clone();
+        let keyspace = keyspace.0.get()?;
         self.waiting.run(py, || work(keyspace))
     }
 
     fn group(&self) -> strandline::Result<replicated::Group> {
-        self.db.group().ok_or_else(not_replicated)
+        self.db.get()?.group().ok_or_else(not_replicated)
     }
 }
 
@@ -284,28 +297,28 @@ impl Store {
             options = options.stale_replica(1);
         }
 
-        let waiting = Waiting { uses_network: node.is_some() };
         run(py, || {
             let Some(node) = node else {
-                return Ok(Self { db: options.open(path)?, node: None, waiting });
+                return Ok(Self::of(options.open(path)?, None));
             };
             let node = replicated::Node::open(path, node.get().0.clone())?;
-            Ok(Self { db: node.store("default", &options)?, node: Some(node), waiting })
+            Ok(Self::of(node.store("default", &options)?, Some(node)))
         })
     }
 
-    fn default_keyspace(&self) -> Keyspace {
-        Keyspace((*self.db).clone())
+    fn default_keyspace(&self) -> Result<Keyspace> {
+        Ok(self.handle_for((*self.db.get()?).clone()))
     }
 
     fn keyspace(&self, py: Python<'_>, name: String, expires: bool) -> Result<Keyspace> {
         let open =
             move |db: Db| if expires { db.expiring_keyspace(&name) } else { db.keyspace(&name) };
-        self.call(py, open).map(Keyspace)
+        Ok(self.handle_for(self.call(py, open)?))
     }
 
     fn raw_keyspace(&self, py: Python<'_>, name: String) -> Result<Option<Keyspace>> {
-        Ok(self.call(py, move |db| db.raw_keyspace(&name))?.map(Keyspace))
+        let found = self.call(py, move |db| db.raw_keyspace(&name))?;
+        Ok(found.map(|keyspace| self.handle_for(keyspace)))
     }
 
     fn rename_keyspace(&self, py: Python<'_>, old: String, new: String) -> Result<()> {
@@ -325,7 +338,7 @@ impl Store {
     }
 
     fn drop_keyspace(&self, py: Python<'_>, keyspace: &Keyspace) -> Result<()> {
-        let keyspace = keyspace.0.clone();
+        let keyspace = keyspace.0.get()?;
         self.call(py, move |db| db.drop_keyspace(&keyspace))
     }
 
@@ -376,12 +389,12 @@ impl Store {
         self.call_in(py, keyspace, |keyspace| keyspace.delete_range(limits(range)))
     }
 
-    fn batch(&self) -> Batch {
-        Batch(Some(Writes::Batch(Box::new(self.db.batch()))).into(), self.waiting)
+    fn batch(&self) -> Result<Batch> {
+        Ok(Batch(Some(Writes::Batch(Box::new(self.db.get()?.batch()))).into(), self.waiting))
     }
 
-    fn ingest(&self) -> Batch {
-        Batch(Some(Writes::Ingestion(Box::new(self.db.ingest()))).into(), self.waiting)
+    fn ingest(&self) -> Result<Batch> {
+        Ok(Batch(Some(Writes::Ingestion(Box::new(self.db.get()?.ingest()))).into(), self.waiting))
     }
 
     fn snapshot(&self, py: Python<'_>) -> Result<Snapshot> {
@@ -428,7 +441,8 @@ impl Store {
                 committed => return committed.map(|_| output),
             }
         }
-        py.detach(|| self.db.transact(attempt))
+        let db = self.db.get()?;
+        py.detach(|| db.transact(attempt))
     }
 
     fn changes(&self, py: Python<'_>, keyspace: Option<&Keyspace>, after: u64) -> Result<Feed> {
@@ -439,20 +453,23 @@ impl Store {
         Ok(Feed(feed?.into()))
     }
 
-    fn position(&self) -> u64 {
-        self.db.position().0
+    fn position(&self) -> Result<u64> {
+        Ok(self.db.get()?.position().0)
     }
 
     fn timeline(&self, py: Python<'_>) -> Result<u64> {
-        run(py, || self.db.timeline())
+        let db = self.db.get()?;
+        run(py, || db.timeline())
     }
 
     fn catch_up(&self, py: Python<'_>) -> Result<u64> {
-        run(py, || Ok(self.db.catch_up()?.0))
+        let db = self.db.get()?;
+        run(py, || Ok(db.catch_up()?.0))
     }
 
     fn sync(&self, py: Python<'_>) -> Result<()> {
-        run(py, || self.db.sync())
+        let db = self.db.get()?;
+        run(py, || db.sync())
     }
 
     fn erase_deleted(&self, py: Python<'_>) -> Result<()> {
@@ -473,7 +490,8 @@ impl Store {
 
     /// Returns the numbers by name, and the durability warning.
     fn statistics(&self, py: Python<'_>) -> Result<(BTreeMap<&'static str, u64>, Option<String>)> {
-        let all = run(py, || self.db.statistics())?;
+        let db = self.db.get()?;
+        let all = run(py, || db.statistics())?;
         let mut numbers = BTreeMap::from([
             ("has_suspect_tail", u64::from(all.has_suspect_tail)),
             (
@@ -504,11 +522,13 @@ impl Store {
     }
 
     fn leader(&self, py: Python<'_>) -> Result<Option<u64>> {
-        run(py, || Ok(self.group()?.status()?.leader))
+        let group = self.group()?;
+        run(py, || Ok(group.status()?.leader))
     }
 
     fn preferred_leader(&self, py: Python<'_>) -> Result<Option<u64>> {
-        run(py, || Ok(self.group()?.status()?.preferred_leader))
+        let group = self.group()?;
+        run(py, || Ok(group.status()?.preferred_leader))
     }
 
     fn set_preferred_leader(&self, py: Python<'_>, id: Option<u64>) -> Result<()> {
@@ -517,7 +537,8 @@ impl Store {
     }
 
     fn snapshot_failure(&self, py: Python<'_>) -> Result<Option<String>> {
-        run(py, || Ok(self.group()?.status()?.snapshot_failure))
+        let group = self.group()?;
+        run(py, || Ok(group.status()?.snapshot_failure))
     }
 
     fn remove_node(&self, py: Python<'_>, id: u64) -> Result<()> {
@@ -527,16 +548,24 @@ impl Store {
 
     /// Only plans the recovery unless the `lost` nodes are confirmed.
     fn recover(&self, py: Python<'_>, lost: Option<Vec<u64>>) -> Result<Recovery> {
-        let node = self.node.clone().ok_or_else(not_replicated)?;
+        let node = self.node.as_ref().ok_or_else(not_replicated)?.get()?;
         let recover = move || lost.map_or_else(|| node.plan_recovery(), |lost| node.recover(&lost));
         let recovery = self.waiting.run(py, recover)?;
         Ok((recovery.is_needed, recovery.silent_nodes, recovery.stores_without_copy))
     }
 
     fn close(&self, py: Python<'_>) -> Result<()> {
-        run(py, || {
-            self.node.clone().map_or_else(|| self.db.clone().close(), replicated::Node::close)
-        })
+        let Ok(db) = self.db.get() else { return Ok(()) };
+        let node = self.node.as_ref().map(Handle::get).transpose()?;
+        let closed = py.detach(|| node.map_or_else(|| db.close(), replicated::Node::close));
+
+        // A child of `fork` has not closed anything.
+        if !matches!(closed, Err(Error::Forked)) {
+            let node = self.node.as_ref().and_then(Handle::take);
+            let handles = (self.keyspaces.take_all(), self.db.take(), node);
+            py.detach(|| drop(handles));
+        }
+        Ok(closed?)
     }
 }
 
@@ -609,19 +638,23 @@ struct Snapshot(strandline::Snapshot);
 #[pymethods]
 impl Snapshot {
     fn get(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<Option<Py<PyBytes>>> {
-        Ok(to_bytes(py, run(py, || self.0.get(&keyspace.0, &key))?))
+        let keyspace = keyspace.0.get()?;
+        Ok(to_bytes(py, run(py, || self.0.get(&keyspace, &key))?))
     }
 
     fn contains(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<bool> {
-        run(py, || self.0.view(&keyspace.0).contains_key(key))
+        let keyspace = keyspace.0.get()?;
+        run(py, || self.0.view(&keyspace).contains_key(key))
     }
 
-    fn scan(&self, keyspace: &Keyspace, range: Range) -> Pairs {
-        Pairs::of(self.0.range(&keyspace.0, limits(range)))
+    fn scan(&self, keyspace: &Keyspace, range: Range) -> Result<Pairs> {
+        let keyspace = keyspace.0.get()?;
+        Ok(Pairs::of(self.0.range(&keyspace, limits(range))))
     }
 
-    fn cursor(&self, keyspace: &Keyspace, range: Range) -> Cursor {
-        Cursor(self.0.view(&keyspace.0).cursor(limits(range)).into())
+    fn cursor(&self, keyspace: &Keyspace, range: Range) -> Result<Cursor> {
+        let keyspace = keyspace.0.get()?;
+        Ok(Cursor(self.0.view(&keyspace).cursor(limits(range)).into()))
     }
 }
 
@@ -732,19 +765,22 @@ impl Batch {
         value: Bytes,
         ttl: Option<f64>,
     ) -> Result<()> {
+        let keyspace = keyspace.0.get()?;
         let ttl = ttl.map(seconds).transpose()?;
         with_writes!(self, py, |writes| match ttl {
-            Some(ttl) => writes.put_with_ttl(&keyspace.0, key, value, ttl),
-            None => writes.put(&keyspace.0, key, value),
+            Some(ttl) => writes.put_with_ttl(&keyspace, key, value, ttl),
+            None => writes.put(&keyspace, key, value),
         })
     }
 
     fn delete(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<()> {
-        with_writes!(self, py, |writes| writes.delete(&keyspace.0, &key))
+        let keyspace = keyspace.0.get()?;
+        with_writes!(self, py, |writes| writes.delete(&keyspace, &key))
     }
 
     fn delete_range(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<()> {
-        with_writes!(self, py, |writes| writes.delete_range(&keyspace.0, limits(range)))
+        let keyspace = keyspace.0.get()?;
+        with_writes!(self, py, |writes| writes.delete_range(&keyspace, limits(range)))
     }
 
     fn end(&self, py: Python<'_>, commits: bool) -> Result<()> {
@@ -804,19 +840,23 @@ impl Transaction {
 #[pymethods]
 impl Transaction {
     fn get(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<Option<Py<PyBytes>>> {
-        Ok(to_bytes(py, self.with(py, |tx| tx.get(&keyspace.0, &key))?))
+        let keyspace = keyspace.0.get()?;
+        Ok(to_bytes(py, self.with(py, |tx| tx.get(&keyspace, &key))?))
     }
 
     fn scan(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<Pairs> {
-        self.with(py, |tx| Ok(Pairs::of(tx.range(&keyspace.0, limits(range)))))
+        let keyspace = keyspace.0.get()?;
+        self.with(py, |tx| Ok(Pairs::of(tx.range(&keyspace, limits(range)))))
     }
 
     fn cursor(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<Cursor> {
-        self.with(py, |tx| Ok(Cursor(tx.view(&keyspace.0).cursor(limits(range)).into())))
+        let keyspace = keyspace.0.get()?;
+        self.with(py, |tx| Ok(Cursor(tx.view(&keyspace).cursor(limits(range)).into())))
     }
 
     fn contains(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<bool> {
-        self.with(py, |tx| tx.view(&keyspace.0).contains_key(key))
+        let keyspace = keyspace.0.get()?;
+        self.with(py, |tx| tx.view(&keyspace).contains_key(key))
     }
 
     fn put(
@@ -827,19 +867,22 @@ impl Transaction {
         value: Bytes,
         ttl: Option<f64>,
     ) -> Result<()> {
+        let keyspace = keyspace.0.get()?;
         let ttl = ttl.map(seconds).transpose()?;
         self.with(py, |tx| match ttl {
-            Some(ttl) => tx.put_with_ttl(&keyspace.0, key, value, ttl),
-            None => tx.put(&keyspace.0, key, value),
+            Some(ttl) => tx.put_with_ttl(&keyspace, key, value, ttl),
+            None => tx.put(&keyspace, key, value),
         })
     }
 
     fn delete(&self, py: Python<'_>, keyspace: &Keyspace, key: Bytes) -> Result<()> {
-        self.with(py, |tx| tx.delete(&keyspace.0, &key))
+        let keyspace = keyspace.0.get()?;
+        self.with(py, |tx| tx.delete(&keyspace, &key))
     }
 
     fn delete_range(&self, py: Python<'_>, keyspace: &Keyspace, range: Range) -> Result<()> {
-        self.with(py, |tx| tx.delete_range(&keyspace.0, limits(range)))
+        let keyspace = keyspace.0.get()?;
+        self.with(py, |tx| tx.delete_range(&keyspace, limits(range)))
     }
 
     fn set_savepoint(&self, py: Python<'_>) -> Result<()> {

@@ -537,7 +537,10 @@ class Db(Keyspace):
         return Recovery(*self._source.recover(list(lost)))
 
     def close(self) -> None:
-        """Syncs all writes and unlocks the directory. Closing twice is harmless."""
+        """Syncs all writes and unlocks the directory. Closing twice is harmless.
+
+        A snapshot, iterator, cursor or feed keeps files of the store open until it is deleted.
+        """
         if _writers.get(key := (os.getpid(), self._source.path)) is self._source:
             _writers.pop(key, None)
         self._source.close()

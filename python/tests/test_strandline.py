@@ -98,10 +98,12 @@ class Store(Case):
         self.assertEqual([db.estimate_count(), db.estimate_count(b"b"), db.estimate_size() // 1000], [2, 1, 1])
 
     def test_a_keyspace_has_its_own_options(self):
+        # Wine cannot remove a hard link to an open table, so this is cleaned up after the store.
+        checkpoint = self.directory()
         db = self.open(keyspaces={"raw": strandline.KeyspaceOptions("none", "low", 2)})
         raw = db.keyspace("raw")
         raw[b"key"] = db[b"key"] = bytes(900)
-        db.checkpoint(self.directory())
+        db.checkpoint(checkpoint)
         self.assertGreater(raw.estimate_size(), 2 * db.estimate_size())
         self.assertRaises(ValueError, self.open, keyspaces={"raw": strandline.KeyspaceOptions("gzip")})
 
@@ -188,6 +190,25 @@ class Store(Case):
         self.assertRaises(strandline.ClosedError, db.get, b"key")
         self.assertRaises(strandline.ClosedError, next, pairs)
         self.assertRaises(strandline.ReadOnlyError, self.open(path, read_only=True).clear)
+
+    def test_closing_releases_the_files_although_handles_remain(self):
+        path = os.path.realpath(self.directory())
+        for read_only in (False, True):
+            with strandline.open(path, read_only=read_only) as db:
+                if not read_only:
+                    with db.keyspace("moons").batch() as batch:
+                        batch[b"io"] = b"hot"
+                    db.erase_deleted()
+                moons = db.existing_keyspace("moons")
+                self.assertEqual(moons[b"io"], b"hot")
+            self.assertRaises(strandline.ClosedError, moons.get, b"io")
+            db.close()
+
+            # Linux removes open files too, but it lists them.
+            if sys.platform == "linux":
+                files = map(os.path.realpath, pathlib.Path("/proc/self/fd").iterdir())
+                self.assertEqual([file for file in files if file.startswith(path)], [])
+        shutil.rmtree(path)
 
     def test_keys_are_listed_and_memoryviews_are_accepted(self):
         db = self.open()
