@@ -22,6 +22,8 @@ const MEMORY_BYTES_MIN: u64 = 512 << 20;
 const MEDIAN_MICROS_MAX: u64 = 5_000;
 /// The highest acceptable ratio of the 99th percentile to the median.
 const TAIL_FACTOR_MAX: u64 = 20;
+/// Whether this platform has any sync method but fsync.
+const HAS_FASTER_METHODS: bool = cfg!(all(target_os = "linux", target_pointer_width = "64"));
 
 /// The arguments of `doctor`.
 #[derive(Debug, Args)]
@@ -110,7 +112,8 @@ impl Report {
                 device.name
             ));
         }
-        if !matches!(disk.chosen, SyncMethod::IoUring | SyncMethod::Pwritev2)
+        if HAS_FASTER_METHODS
+            && !matches!(disk.chosen, SyncMethod::IoUring | SyncMethod::Pwritev2)
             && !disk.file_system.in_memory
         {
             advice.push(format!(
@@ -118,7 +121,7 @@ impl Report {
                 disk.chosen
             ));
         }
-        if let Some(reason) = &disk.io_uring_refused {
+        if HAS_FASTER_METHODS && let Some(reason) = &disk.io_uring_refused {
             advice.push(format!(
                 "io_uring is not allowed ({reason}): see /proc/sys/kernel/io_uring_disabled and, \
                  in a container, its seccomp profile; pwritev2 is nearly as good on many disks"
@@ -265,6 +268,13 @@ mod tests {
         let json = report.json();
         assert_eq!(json["sync_method"], report.disk.chosen.name());
         assert_eq!(json["sync_methods"].as_array().map(Vec::len), Some(5));
+    }
+
+    #[test]
+    #[cfg(not(target_os = "linux"))]
+    fn recommends_nothing_that_only_linux_has() {
+        let advice = report().advice().join("\n");
+        assert!(!advice.contains("io_uring") && !advice.contains("ext4"), "{advice}");
     }
 
     #[test]

@@ -85,7 +85,9 @@ pub fn quoted(path: &Path) -> String {
     // The shells of Windows take a backslash literally, and a path there has no double quotes.
     if cfg!(windows) {
         let is_plain = text.chars().all(|one| one.is_alphanumeric() || r"\/:._-".contains(one));
-        return if is_plain { text.into_owned() } else { format!("\"{text}\"") };
+        // But backslashes before the closing quote must be doubled, or they would escape it.
+        let end = &text[text.trim_end_matches('\\').len()..];
+        return if is_plain { text.to_string() } else { format!("\"{text}{end}\"") };
     }
 
     // Only a zero byte cannot be quoted, and no argument of a program contains one.
@@ -118,6 +120,12 @@ mod tests {
     fn a_tool_without_the_server_suggests_store_admin() {
         let command = "cargo run --release -p store-admin --features replicated -- verify 'a b'";
         assert_eq!(verify_command(Path::new("a b"), true).replace('"', "'"), command);
+    }
+
+    #[test]
+    #[cfg(windows)]
+    fn a_final_backslash_does_not_escape_the_quote() {
+        assert_eq!(quoted(Path::new(r"C:\a b\")), r#""C:\a b\\""#);
     }
 
     #[test]
