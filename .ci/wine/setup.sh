@@ -25,14 +25,26 @@ END
 
 cat >"$wine_dir/link-msvc" <<END
 #!/bin/sh
+case " \$* " in
+*" /DLL "*) start="$mingw/dllcrt2.o /entry:DllMainCRTStartup" ;;
+*) start=$mingw/crt2.o ;;
+esac
 exec $(rustc --print target-libdir)/../bin/rust-lld -flavor link -lldmingw "\$@" \\
-    /nodefaultlib /libpath:$wine_dir $mingw/crt2.o $mingw/libmingw32.a $mingw/libmingwex.a $mingw/libntdll.a \\
+    /nodefaultlib /libpath:$wine_dir \$start $mingw/libmingw32.a $mingw/libmingwex.a $mingw/libntdll.a \\
     $mingw/libmsvcrt.a $mingw/libkernel32.a $(x86_64-w64-mingw32-gcc -print-libgcc-file-name) \\
     $wine_dir/extra.o $wine_dir/extra.a /alternatename:__image_base__=__ImageBase
 END
 chmod +x "$wine_dir/link-msvc"
 export CARGO_TARGET_X86_64_PC_WINDOWS_MSVC_LINKER=$wine_dir/link-msvc
 export CARGO_TARGET_X86_64_PC_WINDOWS_MSVC_RUNNER='timeout -k 10 1800 wine'
+
+# MinGW also compiles the C code of zstd. The crate `cc` passes Microsoft's arguments to the archiver.
+cat >"$wine_dir/lib-msvc" <<END
+#!/bin/sh
+exec $(rustc --print target-libdir)/../bin/rust-lld -flavor link /lib "\$@"
+END
+chmod +x "$wine_dir/lib-msvc"
+export CC_x86_64_pc_windows_msvc=x86_64-w64-mingw32-gcc AR_x86_64_pc_windows_msvc=$wine_dir/lib-msvc
 
 # Rust's standard library imports `ProcessPrng`, which Wine 8 lacks.
 export WINEPREFIX=$wine_dir/prefix WINEDEBUG=-all WINEDLLOVERRIDES='mscoree=;mshtml='
