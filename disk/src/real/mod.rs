@@ -124,6 +124,19 @@ impl RealDisk {
     }
 }
 
+/// The entries that macOS and Windows add to the root of a volume, or to a directory that a user has
+/// looked at.
+const SYSTEM_NAMES: [&str; 8] = [
+    ".DS_Store",
+    ".Spotlight-V100",
+    ".TemporaryItems",
+    ".Trashes",
+    ".fseventsd",
+    "$RECYCLE.BIN",
+    "System Volume Information",
+    "desktop.ini",
+];
+
 /// The guard of a lock file. While it exists, the disk also checks that its directory has not been
 /// replaced; see the module `root`.
 #[derive(Debug)]
@@ -144,9 +157,11 @@ impl Disk for RealDisk {
         blocking::assert_allowed("list");
         let mut names = with_descriptor(|| directory::list(&self.root.resolve(dir)?))?;
 
-        // The probe's file stays after a kill, and on Windows while another program has it open. It
-        // must not make an empty directory look used.
-        names.retain(|name| !name.starts_with(probe::measure::SCRATCH_PREFIX));
+        // These must not make an empty directory look used. The probe's file stays after a kill, and
+        // on Windows while another program has it open.
+        names.retain(|name| {
+            !name.starts_with(probe::measure::SCRATCH_PREFIX) && !SYSTEM_NAMES.contains(&&**name)
+        });
         Ok(names)
     }
 

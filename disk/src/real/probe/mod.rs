@@ -308,11 +308,12 @@ mod tests {
 
     /// Regression: a restore refused its new directory, because a scanner held the probe's file.
     #[test]
-    fn a_file_that_a_probe_has_left_is_not_listed() {
+    fn files_that_a_probe_or_the_system_has_left_are_not_listed() {
         use crate::{Disk, RealDisk};
 
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(format!("{}1-0", measure::SCRATCH_PREFIX)), b"").unwrap();
+        std::fs::write(dir.path().join(".DS_Store"), b"").unwrap();
         assert!(RealDisk::open(dir.path(), None).unwrap().list(dir.path()).unwrap().is_empty());
     }
 
