@@ -55,6 +55,10 @@ fn copy_database(source: &str, target: &str) -> Result<()> {
     // Closing makes the unsynced writes durable, and syncing the parent does so for the rename.
     db.close()?;
     std::fs::rename(&partial, target)?;
+    if cfg!(windows) {
+        // There, a new path becomes durable with a flush of a file below it, which opening does.
+        return Ok(Db::open(target)?.close()?);
+    }
     let parent = std::fs::canonicalize(target)?.join("..");
     Ok(std::fs::File::open(parent)?.sync_all()?)
 }
