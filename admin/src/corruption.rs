@@ -15,6 +15,9 @@ pub struct Corruption {
     /// How the operator can correct it, if that is possible without a backup.
     #[serde(skip)]
     remedy: Option<String>,
+    /// Whether founding a new cluster with the node's keys corrects it.
+    #[serde(skip)]
+    pub(crate) needs_new_cluster: bool,
 }
 
 impl Corruption {

@@ -14,6 +14,7 @@
 use std::path::Path;
 
 use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::quoted;
 use strandline_engine::{Changes, EngineOptions, Entry, GroupId, StateMachine};
 use strandline_node::backup::Layout;
 use strandline_node::with_placement;
@@ -27,8 +28,10 @@ use crate::store::{FENCED_FILE, HARD_STATE_FILE, OfflineStore, RESTORED_FILE, st
 
 /// The remedy for a lost cluster map.
 const FETCH_MAP: &str = "put the current cluster-map back, or start the node while the other nodes \
-    run, so that it fetches the map from them; without either, restore a backup and keep this \
-    directory";
+    run, so that it fetches the map from them";
+
+/// The remedy for a lost hard state.
+const PUT_BACK: &str = "put the current hard-state back";
 
 /// Refuses the directory of a later release. This program could take a newer format for
 /// corruption, and repair it away.
@@ -62,11 +65,11 @@ pub(crate) fn check_shared(store: &OfflineStore) -> Result<Vec<Corruption>> {
     match open_map(store) {
         Ok(Some(controller)) => found.extend(missing(bound_groups(&controller), "the cluster map")),
         // A node turns restored data into replicas before it saves its first map.
-        Ok(None) if store.is_restored() => {}
+        Ok(None) if store.is_restored() && !path.exists() => {}
         Ok(None) => {
             let fault = if path.exists() { "has no valid copy" } else { "is missing" };
             let text = format!("the file {fault}, and the node serves nothing without it");
-            found.push(Corruption::in_file(&path, text).with_remedy(FETCH_MAP));
+            found.push(irreplaceable(store, Corruption::in_file(&path, text), FETCH_MAP));
         }
         Err(error) => found.push(corruption_of(error, &path)?),
     }
@@ -86,15 +89,40 @@ pub(crate) fn check_replica(
 
     let path = store.file(HARD_STATE_FILE);
     match (replication::stored_replica(&**store.disk(), store.dir(), store.group()), controller) {
+        (Err(error @ replication::Error::Corruption { .. }), _) => {
+            Ok(vec![irreplaceable(store, corruption_of(error, &path)?, PUT_BACK)])
+        }
         (Err(error), _) => Ok(vec![corruption_of(error, &path)?]),
         // A new replica creates its log first, and restored data gets the file at its first start.
         (Ok(None), _) if is_bound || has_data && !store.is_restored() => {
             let text = "the file is missing, and with it the replica's term and vote";
-            Ok(vec![Corruption::in_file(&path, text)])
+            Ok(vec![irreplaceable(store, Corruption::in_file(&path, text), PUT_BACK)])
         }
         (Ok(Some(_)), Some(controller)) if may_start => try_start(store, &controller),
         (Ok(_), _) => Ok(Vec::new()),
     }
+}
+
+/// Adds the remedies for a lost file that only the node's cluster can replace.
+fn irreplaceable(store: &OfflineStore, corruption: Corruption, remedy: &str) -> Corruption {
+    // Only a server knows the machine that can replay its logs.
+    if !store.has_server_keyspaces() {
+        let remedy = format!("{remedy}; otherwise restore a backup and keep this directory");
+        return corruption.with_remedy(remedy);
+    }
+
+    let mut corruption = corruption.with_remedy(format!(
+        "{remedy}; if no other node is left, `strandline repair {} --without-peers` shows how to \
+         keep the keys, once nothing else is corrupt",
+        quoted(store.dir())
+    ));
+    corruption.needs_new_cluster = true;
+    corruption
+}
+
+/// Whether the map proves that the node has no peers.
+pub(crate) fn is_alone(store: &OfflineStore) -> bool {
+    open_map(store).ok().flatten().is_some_and(|controller| controller.map().nodes.len() == 1)
 }
 
 fn open_map(store: &OfflineStore) -> replication::Result<Option<Controller>> {

@@ -35,6 +35,14 @@ pub trait Owner {
     ///
     /// If the file cannot be read or decoded.
     fn inspect_replication_state(&self, disk: &dyn Disk, path: &Path) -> Result<String>;
+
+    /// Prepares the directory of a server's node to found a new cluster with its keys, or only
+    /// plans that unless `applies`. Returns the lines that describe the result.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Wrong`] if data is missing, in which case nothing has changed.
+    fn refound(&self, store: &OfflineStore, applies: bool) -> Result<Vec<String>>;
 }
 
 /// The findings in the files of an [`Owner`].
@@ -80,6 +88,14 @@ impl Owner for Library {
         let reason = format!(
             "only a server has such a file; use its binary: `strandline inspect replication-state {}`",
             quoted(path)
+        );
+        Err(Error::Refused { reason })
+    }
+
+    fn refound(&self, store: &OfflineStore, _: bool) -> Result<Vec<String>> {
+        let reason = format!(
+            "only the server's binary can repair this node: `strandline repair {} --without-peers`",
+            quoted(store.dir())
         );
         Err(Error::Refused { reason })
     }

@@ -9,6 +9,10 @@
 //! starts, and a primary resynchronizes its replica. Every changed file is first copied next to the
 //! original. Tables and the manifest cannot be repaired; the directory must then be restored from a
 //! backup.
+//!
+//! A server's node that has lost its cluster map or a hard state cannot start without peers. With
+//! `--without-peers`, the command prepares its directory to found a new cluster. That moves the
+//! logs into the tables, and keeps no copies.
 
 use std::path::Path;
 
@@ -49,6 +53,14 @@ pub struct RepairArgs {
 /// Runs the repair. Returns whether the store needs no repair now, even if this one has discarded
 /// entries with the user's consent.
 pub(crate) fn run(args: &RepairArgs, owner: &dyn Owner) -> Result<bool> {
+    // A new cluster affects all groups.
+    if args.without_peers
+        && args.store.group.is_none()
+        && let Some(is_good) = refound(args, owner)?
+    {
+        return Ok(is_good);
+    }
+
     let selections = args.store.each_report()?;
     let has_several = selections.len() > 1;
     if args.apply && has_several {
@@ -68,6 +80,54 @@ pub(crate) fn run(args: &RepairArgs, owner: &dyn Owner) -> Result<bool> {
         }
     }
     Ok(is_good)
+}
+
+/// Prepares a new cluster and prints the result, if that corrects everything that is wrong. Returns
+/// whether it has been done, or `None` if this is not such a case.
+fn refound(args: &RepairArgs, owner: &dyn Owner) -> Result<Option<bool>> {
+    let mut lost = Vec::new();
+    for store in args.store.each_report()? {
+        let mut report = repair(&RepairArgs { store, apply: false, ..args.clone() }, owner)?;
+        lost.extend(report.other_corruptions.extract_if(.., |one| one.needs_new_cluster));
+        if !report.is_good() {
+            return Ok(None);
+        }
+    }
+    if lost.is_empty() {
+        return Ok(None);
+    }
+
+    let whole = StoreArgs { scope: Scope::Shared, ..args.store.clone() };
+    let mut store = verify::open(&whole, owner)?;
+    store.release_log();
+    let (plan, refusal) = match owner.refound(&store, args.apply) {
+        Err(Error::Wrong { reason }) => (Vec::new(), Some(reason)),
+        plan => (plan?, None),
+    };
+
+    let is_applied = args.apply && refusal.is_none();
+    let advice = match refusal {
+        Some(reason) => format!("nothing was changed: {reason}; otherwise {RESTORE}"),
+        None if is_applied => "repaired: start the node, and run `strandline cluster init`".into(),
+        None => format!(
+            "nothing was changed; copy the directory, and run `{} --without-peers --apply`, after \
+             which this node can found a new cluster, but cannot return to its old one",
+            whole.command("repair")
+        ),
+    };
+
+    let findings: String = lost.iter().map(Corruption::line).collect();
+    let steps: String = plan.iter().chain([&advice]).flat_map(|line| [line, "\n"]).collect();
+    let json = json!({
+        "dir": whole.dir.display().to_string(),
+        "corruptions": lost,
+        "new_cluster": plan,
+        "needed": true,
+        "applied": is_applied,
+        "advice": advice,
+    });
+    whole.print(args.json, &(findings + &steps), json);
+    Ok(Some(is_applied))
 }
 
 /// Advice for a cluster node that cannot start.
@@ -255,12 +315,17 @@ fn peer(found: &verify::Report, store: &OfflineStore) -> Option<String> {
         return found.own.peer.clone();
     }
     // A fenced node may hold a second history, and the cause says what to do with its directory.
-    store.fence().or_else(|| {
-        Some(format!(
-            "this is a node of a cluster: start it, and its peers will repair it; if it does not \
-             start, {REPLACE_NODE}"
-        ))
-    })
+    if let Some(fence) = store.fence() {
+        return Some(fence);
+    }
+    #[cfg(feature = "replicated")]
+    if crate::node::is_alone(store) {
+        return None;
+    }
+    Some(format!(
+        "this is a node of a cluster: if it has peers, start it so that they repair it, and if it \
+         does not start, {REPLACE_NODE}"
+    ))
 }
 
 impl Report {

@@ -157,7 +157,7 @@ impl OfflineStore {
 
     /// Returns a disk that keeps all changes in memory. The log opens its segments for writing even
     /// to check them, which the real disk refuses if the directory is read-only.
-    pub(crate) fn scratch_disk(&self) -> Arc<dyn Disk> {
+    pub fn scratch_disk(&self) -> Arc<dyn Disk> {
         strandline::copy_on_write(Arc::clone(&self.disk))
     }
 
@@ -178,6 +178,15 @@ impl OfflineStore {
 
     pub(crate) fn scope(&self) -> Scope {
         self.scope
+    }
+
+    /// Lists all groups in the directory.
+    ///
+    /// # Errors
+    ///
+    /// If the directory cannot be read.
+    pub fn groups(&self) -> Result<Vec<GroupId>> {
+        stored_groups(&self.dir)
     }
 
     /// The path of a file in the group's directory.
@@ -247,8 +256,11 @@ impl OfflineStore {
             keyspaces.all(|(name, id)| text.contains(&format!("keyspace {} {name:?} ", id.0)))
         };
         let is_table = |path: &PathBuf| path.extension().is_some_and(|end| end == "table");
-        files(self.log()).any(makes)
-            || files(self.state()).filter(|path| !is_table(path)).any(names)
+        // A node need not have a replica of the selected group.
+        stored_groups(&self.dir).unwrap_or_default().into_iter().any(|group| {
+            files(group.log_dir(&self.dir)).any(makes)
+                || files(group.state_dir(&self.dir)).filter(|path| !is_table(path)).any(names)
+        })
     }
 
     /// Releases the shared lock, because repairing the log takes an exclusive one.
@@ -361,6 +373,7 @@ mod tests {
 
         assert_eq!([MAP_FILE, MAP_LOCK_FILE], [cluster::MAP_FILE, cluster::MAP_LOCK_FILE]);
         assert_eq!(COMMIT_POINT_FILE, strandline_replication::COMMIT_POINT_FILE);
+        assert_eq!(HARD_STATE_FILE, strandline_replication::HARD_STATE_FILE);
         assert_eq!(FENCED_FILE, strandline_node::FENCED_FILE);
     }
 }

@@ -100,6 +100,6 @@ pub use raft::snapshot::staging::{Staging, Wrote};
 
 pub use raft::election_rules;
 pub use raft::storage::hard_state::{
-    HardState, RecoveryStatus, inspect_hard_state, stored_replica,
+    HARD_STATE_FILE, HardState, RecoveryStatus, inspect_hard_state, stored_replica,
 };
 pub use strandline_engine::Index;

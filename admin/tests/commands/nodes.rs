@@ -257,8 +257,8 @@ fn a_cluster_of_one_starts_after_a_permitted_loss() {
     let plan = assert_exit(alone.run("repair --group 1 --json"), 1, "");
     let first = &serde_json::from_str::<Value>(&plan).unwrap()["discarded"][0];
     let apply = format!("repair --group 1 --apply --lose-from {first}");
-    assert_exit(alone.run(&apply), 1, "use --without-peers");
-    assert_exit(alone.run(&format!("{apply} --without-peers")), 0, "repaired: the log continues");
+    assert!(!plan.contains("peers"), "{plan}");
+    assert_exit(alone.run(&apply), 0, "repaired: the log continues");
     assert_exit(alone.run("verify"), 0, "");
     assert_eq!(alone.read("key").unwrap().unwrap(), b"current");
 }

@@ -6,8 +6,10 @@
 use std::path::Path;
 
 use store_admin::{Corruption, OfflineStore, OwnFiles, Owner};
-use strandline_cli_common::error::Result;
+use strandline_cli_common::error::{Error, Result};
 use strandline_disk::Disk;
+use strandline_node::backup::Layout;
+use strandline_server::backup::refound::{self, Plan};
 use strandline_server::cluster::state::{MEMBERSHIP_FILE, check_membership_file};
 use strandline_server::replicaof::store::state_file;
 
@@ -51,6 +53,44 @@ impl Owner for Server {
     fn inspect_replication_state(&self, disk: &dyn Disk, path: &Path) -> Result<String> {
         Ok(state_file::inspect(disk, path)?)
     }
+
+    fn refound(&self, store: &OfflineStore, applies: bool) -> Result<Vec<String>> {
+        let plan = Plan::new(&store.scratch_disk(), store.dir(), store.groups()?);
+        let plan = plan.map_err(refound_failed)?;
+        if applies {
+            plan.apply(store.disk(), store.dir()).map_err(refound_failed)?;
+        }
+        Ok(describe(&plan.layout))
+    }
+}
+
+fn refound_failed(error: refound::Error) -> Error {
+    match error {
+        refound::Error::Incomplete(reason) => Error::Wrong { reason },
+        refound::Error::Store(error) => Error::Store(error),
+        refound::Error::Disk(error) => Error::Log(error),
+        refound::Error::Replica(error) => Error::Refused { reason: error.to_string() },
+    }
+}
+
+/// Describes what a new cluster keeps and loses.
+fn describe(layout: &Layout) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (name, database) in &layout.databases {
+        let ids: Vec<String> = database.groups.keys().map(u64::to_string).collect();
+        lines.push(format!("database {name} keeps the keys of group {}", ids.join(", ")));
+    }
+
+    lines.push("writes that only other nodes have are lost".into());
+    // Only a map names the old cluster.
+    if layout.cluster.is_none() {
+        lines.push(
+            "the names of the databases, and all users, PASSWORDS and settings that were set by \
+             commands are lost with the map: set requirepass in the configuration before the start"
+                .into(),
+        );
+    }
+    lines
 }
 
 fn read_state_file(disk: &dyn Disk, path: &Path, found: &mut OwnFiles) -> Result<()> {

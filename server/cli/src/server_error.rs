@@ -29,7 +29,10 @@ fn with_advice(error: &ServerError) -> String {
     let advice = match error {
         ServerError::Config(ConfigError::Unreadable { path, source }) => advice(path, source),
         ServerError::Node(Replica(strandline_replication::Error::Corruption { .. })) => {
-            format!("; {REPLACE_NODE}")
+            format!(
+                "; {REPLACE_NODE}; if no other node is left, see `strandline repair DIR \
+                 --without-peers`"
+            )
         }
         ServerError::Node(Replica(error)) => advice_on(error),
         _ => String::new(),

@@ -11,9 +11,11 @@
 //! | `job` | `BGSAVE` and `BACKUP CREATE` back up all groups now, on whichever nodes have them |
 //! | `removed` | decides when the backups of a removed group expire |
 //! | `restore` | restores all groups into one directory, and makes them agree on their slots |
+//! | `refound` | makes the directory of a node that has lost its map look like a restored one |
 
 pub(crate) mod commands;
 pub(crate) mod job;
+pub mod refound;
 pub mod removed;
 pub mod restore;
 mod schedule;

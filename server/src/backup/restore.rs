@@ -277,18 +277,25 @@ fn copy_users(
     state: &Arc<Shared>,
     time_ms: u64,
 ) -> Result<Arc<Shared>> {
+    let Some(entry) = users_entry(layout, state, time_ms) else { return Ok(state.clone()) };
+
+    let (machine, state) = machine(GroupId::FIRST, None);
+    restore.append(EngineOptions::default(), machine, &entry)?;
+    Ok(state)
+}
+
+/// Returns the entry for [`copy_users`], if one is needed.
+pub(super) fn users_entry(layout: &Layout, state: &Shared, time_ms: u64) -> Option<Vec<u8>> {
     let mut own = Vec::new();
     state.users.table().encode(&mut own);
     let table = layout.users.strip_prefix(USERS_HEADER).unwrap_or(&own);
     if table == own || !layout.is_single() {
-        return Ok(state.clone());
+        return None;
     }
 
     let mut entry = round_entry(time_ms);
     state.push_users_round(table, &mut entry);
-    let (machine, state) = machine(GroupId::FIRST, None);
-    restore.append(EngineOptions::default(), machine, &entry)?;
-    Ok(state)
+    Some(entry)
 }
 
 /// Makes a group forget the moves and the map's versions of the old cluster, and keep the slots
@@ -300,22 +307,32 @@ fn restart(
     state: &Arc<Shared>,
     time_ms: u64,
 ) -> Result<()> {
-    // A home remembers those even after its last rule has been removed.
-    let has_history = *state.published.ledger() != Ledger::of_home();
     let Some(database) = database_of(layout, group) else { return Ok(()) };
-    if !has_history {
-        return Ok(());
-    }
-
-    let change = SlotChange::Restart(database.groups[&group.0].clone());
-    let mut entry = round_entry(time_ms);
-    run_without_rows(&change, state.clone(), time_ms, &mut entry)?;
+    let Some(entry) = restart_entry(database, group, state, time_ms)? else { return Ok(()) };
 
     let options = EngineOptions { group, ..EngineOptions::default() };
     restore.append(options, machine(group, Some(database)).0, &entry)
 }
 
-fn database_of(layout: &Layout, group: GroupId) -> Option<&DatabaseLayout> {
+/// Returns the entry for [`restart`], if one is needed.
+pub(super) fn restart_entry(
+    database: &DatabaseLayout,
+    group: GroupId,
+    state: &Arc<Shared>,
+    time_ms: u64,
+) -> strandline_engine::Result<Option<Vec<u8>>> {
+    // A home remembers its moves even after its last rule has been removed.
+    if *state.published.ledger() == Ledger::of_home() {
+        return Ok(None);
+    }
+
+    let change = SlotChange::Restart(database.groups[&group.0].clone());
+    let mut entry = round_entry(time_ms);
+    run_without_rows(&change, state.clone(), time_ms, &mut entry)?;
+    Ok(Some(entry))
+}
+
+pub(super) fn database_of(layout: &Layout, group: GroupId) -> Option<&DatabaseLayout> {
     layout.groups().find(|(id, _)| *id == group).map(|(_, database)| database)
 }
 
@@ -396,7 +413,7 @@ fn select<'a>(
     Ok((found, absence))
 }
 
-fn machine(
+pub(super) fn machine(
     group: GroupId,
     database: Option<&DatabaseLayout>,
 ) -> (Box<dyn StateMachine>, Arc<Shared>) {
@@ -452,7 +469,7 @@ fn restore_groups(
 }
 
 /// The slots and the rules of each group that was restored.
-type Owners = BTreeMap<u64, Arc<Ownership>>;
+pub(super) type Owners = BTreeMap<u64, Arc<Ownership>>;
 
 fn owners(states: &BTreeMap<u64, Arc<Shared>>) -> Owners {
     states.iter().map(|(id, shared)| (*id, shared.slots.owned())).collect()
@@ -460,7 +477,7 @@ fn owners(states: &BTreeMap<u64, Arc<Shared>>) -> Owners {
 
 /// Gives the databases of `layout` the slots and the rules that the logs have. Fails with the slots
 /// on which those disagree.
-fn settle(layout: &mut Layout, owners: &Owners) -> std::result::Result<(), SlotSet> {
+pub(super) fn settle(layout: &mut Layout, owners: &Owners) -> std::result::Result<(), SlotSet> {
     for database in layout.databases.values_mut() {
         settle_slots(database, owners)?;
         settle_rules(database, owners)?;

@@ -143,7 +143,8 @@ impl Layout {
         }
     }
 
-    pub(crate) fn of_map(map: &ClusterMap) -> Layout {
+    /// Returns the layout of a cluster, without the rules for prefixes.
+    pub fn of_map(map: &ClusterMap) -> Layout {
         let databases = map.databases.iter().map(|(name, database)| {
             let groups = map.groups_of(name).map(|(id, _)| (id.0, database.slots.slots_of(id)));
             let layout = DatabaseLayout {

@@ -215,8 +215,9 @@ fn find_former_member(own: &Introduction, replies: &Replies) -> Option<String> {
         let (cluster, id) = node.applicant()?.replaces?;
         Some(format!(
             "{} is node {id} of cluster {cluster}, and no member of that cluster answers; start \
-             one and list it in join, or restore a backup into an empty directory; if the address \
-             has been reused, remove node {id} from that cluster",
+             one and list it in join; if none is left, restore a backup into an empty directory, or \
+             stop a server that has data and see `strandline repair DIR --without-peers`; if the \
+             address has been reused, remove node {id} from that cluster",
             node.label()
         ))
     })

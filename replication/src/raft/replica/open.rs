@@ -22,7 +22,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_disk::{Disk, canary, rename_durably};
+use strandline_disk::{Disk, admin_program, canary, rename_durably};
 use strandline_engine::{Commit, Engine, GroupId, Index, StateMachine};
 use strandline_wal::{Recovery, Tail, Wal};
 
@@ -367,8 +367,10 @@ fn create_hard_state(
     if db.applied() > Index(0) || db.log().last().0 > 0 {
         let reason = format!(
             "it holds a log, but {} is missing; put the current file back, or move the directory \
-             away but keep it, and start the node again with an empty one",
-            dir.join(HARD_STATE_FILE).display()
+             away but keep it, and start the node again with an empty one; if no other node is \
+             left, see `{} repair DIR --without-peers`",
+            dir.join(HARD_STATE_FILE).display(),
+            admin_program()
         );
         return Err(Error::Identity { reason });
     }

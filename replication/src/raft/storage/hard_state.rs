@@ -27,7 +27,7 @@ use crate::watermark::Watermark;
 use crate::{Error, ReplicaId, Result, Term};
 
 /// The name of the file in the group's directory.
-pub(crate) const HARD_STATE_FILE: &str = "hard-state";
+pub const HARD_STATE_FILE: &str = "hard-state";
 
 /// The value of [`HardState::vote`] in a term in which the replica has not voted.
 pub(crate) const NO_VOTE: ReplicaId = ReplicaId(0);

@@ -175,6 +175,12 @@ fn explain(event: Event, snapshot: &Snapshot) -> Problem {
                 );
             }
         }
+        Event::QuorumLost { .. } if snapshot.nodes.len() == 1 && snapshot.cluster_id.is_some() => {
+            problem.advice = "See the node's log. If it cannot open the group, stop it and see \
+                              `strandline repair DIR`. If the group has lost entries, see \
+                              `strandline cluster recover`."
+                .into();
+        }
         // This is the summary on a node that its settings cut off from the others.
         Event::QuorumLost { .. } => {
             let own = snapshot.node(snapshot.node_id).and_then(|node| node.report.as_ref());

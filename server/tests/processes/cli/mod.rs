@@ -14,3 +14,9 @@ use crate::transcript;
 fn mistakes_are_refused_with_a_reason() {
     transcript::run("cli", "refusals");
 }
+
+#[test]
+#[ignore = "slow"]
+fn a_node_without_peers_keeps_its_keys_after_losing_a_small_file() {
+    transcript::run("cli", "lost_files");
+}
