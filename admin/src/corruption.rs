@@ -70,10 +70,12 @@ impl Corruption {
     ///
     /// # Errors
     ///
-    /// Returns an error of the disk that does not report corruption.
+    /// Returns an error of the disk that does not report corruption, and the refusal of a file that
+    /// needs another version of the program.
     pub fn of_store(error: strandline_engine::Error, path: &Path) -> Result<Corruption> {
         match error {
             strandline_engine::Error::Wal(error) => Corruption::of(error),
+            error @ strandline_engine::Error::WrongDirectory { .. } => Err(error.into()),
             other => Ok(Corruption::in_file(path, other)),
         }
     }

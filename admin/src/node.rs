@@ -52,7 +52,7 @@ pub(crate) fn check_shared(store: &OfflineStore) -> Result<Vec<Corruption>> {
 
     let mut found = match Layout::of_restored(dir) {
         Ok(layout) => missing(layout.map_or(Vec::new(), restored_groups), "the file RESTORED"),
-        Err(error) => vec![Corruption::in_file(&dir.join(RESTORED_FILE), error)],
+        Err(error) => vec![Corruption::of_store(error, &dir.join(RESTORED_FILE))?],
     };
     if let Some(fence) = store.fence() {
         found.push(Corruption::in_file(&dir.join(FENCED_FILE), &fence).with_remedy(fence));
@@ -91,6 +91,10 @@ pub(crate) fn check_replica(
     match (replication::stored_replica(&**store.disk(), store.dir(), store.group()), controller) {
         (Err(error @ replication::Error::Corruption { .. }), _) => {
             Ok(vec![irreplaceable(store, corruption_of(error, &path)?, PUT_BACK)])
+        }
+        // The file has another format.
+        (Err(replication::Error::Identity { reason }), _) => {
+            Err(Error::Refused { reason: format!("{reason}; use the program that wrote it") })
         }
         (Err(error), _) => Ok(vec![corruption_of(error, &path)?]),
         // A new replica creates its log first, and restored data gets the file at its first start.

@@ -26,7 +26,7 @@ pub enum Error {
     /// The operation is not possible in the current state.
     #[error("{reason}")]
     Refused { reason: String },
-    /// Stored data was wrong or missing, and the subcommand could not go on to print a result.
+    /// The result is bad, and there is nothing else to print. For example, stored data was missing.
     #[error("{reason}")]
     Wrong { reason: String },
     /// The stream from a Strandline source has ended, and only a new snapshot can replace it.

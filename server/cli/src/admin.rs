@@ -3,6 +3,7 @@
 //! A server has two files that the library lacks: `replication-state` if it is standalone, and
 //! `membership.json` if it is a node without the setting `join`.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use store_admin::{Corruption, OfflineStore, OwnFiles, Owner};
@@ -23,9 +24,7 @@ impl Owner for Server {
 
     fn check_files(&self, store: &OfflineStore, has_entries: bool) -> Result<OwnFiles> {
         let mut found = OwnFiles::default();
-        if let Err(error) = check_membership_file(store.dir()) {
-            found.corruptions.push(Corruption::in_file(&store.dir().join(MEMBERSHIP_FILE), error));
-        }
+        found.corruptions.extend(check_membership(store.dir())?);
 
         let path = store.file(state_file::STATE_FILE);
         // The first server to open a restored directory creates the file.
@@ -91,6 +90,19 @@ fn describe(layout: &Layout) -> Vec<String> {
         );
     }
     lines
+}
+
+fn check_membership(dir: &Path) -> Result<Option<Corruption>> {
+    let Err(source) = check_membership_file(dir) else { return Ok(None) };
+    let path = dir.join(MEMBERSHIP_FILE);
+    let corruption = if source.kind() == ErrorKind::InvalidData {
+        Corruption::in_file(&path, source)
+    } else {
+        let error =
+            strandline_wal::Error::Io { operation: "read", path: path.clone(), offset: 0, source };
+        Corruption::of_store(error.into(), &path)?
+    };
+    Ok(Some(corruption.with_remedy(format!("move {} away, and start the node", path.display()))))
 }
 
 fn read_state_file(disk: &dyn Disk, path: &Path, found: &mut OwnFiles) -> Result<()> {

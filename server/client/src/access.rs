@@ -101,12 +101,19 @@ impl Certificates {
     }
 }
 
+fn has_port(address: &str) -> bool {
+    address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+}
+
 /// Connects to `HOST:PORT`, and explains a failure.
 pub fn connect(address: &str, options: &Options) -> Result<Connection> {
     Connection::connect(address, options).map_err(|error| match error {
         // The server is running, but its certificate names another host.
         ConnectError::Io(source) if source.kind() == ErrorKind::PermissionDenied => {
             Error::Refused { reason: format!("the connection to {address} failed: {source}") }
+        }
+        ConnectError::Io(_) if !has_port(address) => {
+            Error::Usage { reason: format!("{address} is no address; write it as HOST:PORT") }
         }
         ConnectError::Io(source) => Error::Connection { address: address.into(), source },
         ConnectError::Login(text) => Error::Refused {

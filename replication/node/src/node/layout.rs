@@ -5,6 +5,7 @@
 //! cluster, and then removes the file.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use serde::de::Error as _;
@@ -23,7 +24,7 @@ use crate::platform::disk;
 const RESTORED_VERSION: u32 = 1;
 
 /// The contents of the file in a restored directory.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize)]
 struct Restored<T> {
     version: u32,
     layout: T,
@@ -188,17 +189,29 @@ impl Layout {
     ///
     /// # Errors
     ///
-    /// If the file cannot be read or decoded.
+    /// An error of the disk, `WrongDirectory` if the file needs a newer program, or `Malformed`.
     pub fn of_restored(dir: &Path) -> strandline_engine::Result<Option<Layout>> {
+        use strandline_engine::Error::{Malformed, WrongDirectory};
+
         let path = dir.join(RESTORED_FILE);
-        let read = match disk::read(&path) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            read => read.and_then(|bytes| Layout::decode(&bytes)),
+        let bytes = match disk::read(&path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            Err(source) => {
+                let error =
+                    strandline_wal::Error::Io { operation: "read", path, offset: 0, source };
+                return Err(error.into());
+            }
         };
-        read.map(Some).map_err(|error| strandline_engine::Error::Malformed {
-            what: "restored directory",
-            offset: 0,
-            reason: format!("{}: {error}; restore the backup again", path.display()),
+
+        let path = path.display();
+        Layout::decode(&bytes).map(Some).map_err(|error| match error.kind() {
+            ErrorKind::Unsupported => WrongDirectory { reason: format!("{path}: {error}") },
+            _ => Malformed {
+                what: "restored directory",
+                offset: 0,
+                reason: format!("{path}: {error}; restore the backup again"),
+            },
         })
     }
 
@@ -219,15 +232,20 @@ impl Layout {
     }
 
     fn decode(bytes: &[u8]) -> std::io::Result<Layout> {
-        let Restored { version, layout } = serde_json::from_slice(bytes)?;
+        let unsupported = |reason: String| std::io::Error::new(ErrorKind::Unsupported, reason);
+
+        // Another version need not have a layout.
+        let file: serde_json::Value = serde_json::from_slice(bytes)?;
+        let version = u32::deserialize(&file["version"])?;
         if version != RESTORED_VERSION {
-            return Err(std::io::Error::other(format!(
+            return Err(unsupported(format!(
                 "it has format version {version}, but this program reads only version \
-                 {RESTORED_VERSION}"
+                 {RESTORED_VERSION}; use the program that wrote it"
             )));
         }
-        check_version(&layout).map_err(std::io::Error::other)?;
-        Ok(serde_json::from_value(layout)?)
+
+        check_version(&file["layout"]).map_err(|error| unsupported(error.to_string()))?;
+        Ok(Layout::deserialize(&file["layout"])?)
     }
 
     /// Returns all groups, with their databases.

@@ -6,9 +6,10 @@ use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::{outln, progress_bar};
 use strandline_client::Reply;
 use strandline_client::access::Access;
+use strandline_node::backup;
 use strandline_server::backup::state::{JobState, Summary};
 
-use super::TICK;
+use super::{TICK, backup_failed};
 use crate::cluster::Target;
 
 /// Take a backup of a running server or cluster now.
@@ -23,6 +24,10 @@ pub(crate) struct CreateArgs {
 
 pub(super) fn run(args: &CreateArgs) -> Result<bool> {
     let Target { node, access, json } = &args.target;
+    if let Some(url) = &args.to {
+        backup::Target::check_url(url).map_err(backup_failed)?;
+    }
+
     // The server has another working directory.
     let absolute = |url: &String| {
         if url.contains("://") {

@@ -27,7 +27,7 @@ pub(crate) struct InitArgs {
 /// Returns whether the node belongs to a cluster afterwards.
 pub(super) fn run(InitArgs { target }: &InitArgs) -> Result<bool> {
     let before = target.cluster_snapshot()?;
-    target.order("MEMBER INIT", &[])?;
+    target.order_plain("MEMBER INIT")?;
 
     let was_member = before.cluster_id.is_some();
     let after = if was_member { before } else { await_leader(target)? };

@@ -64,7 +64,7 @@ pub(crate) struct Target {
     pub(crate) json: bool,
 }
 
-/// Runs a subcommand. Exits with 0 on success and 1 if the cluster has no leader.
+/// Runs a subcommand. `docs/server/reference/command-line.md` lists the exit codes.
 pub(crate) fn run(command: &Command) -> ExitCode {
     match command {
         Command::Certificates(args) => {

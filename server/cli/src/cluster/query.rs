@@ -30,6 +30,15 @@ impl Target {
         if reply.is_ok() { Ok(()) } else { Err(unexpected(command, reply)) }
     }
 
+    /// Like [`order`](Self::order), for a command without arguments. Only the state of the cluster
+    /// can be the reason for a refusal, so that is no usage error.
+    pub(super) fn order_plain(&self, command: &'static str) -> Result<()> {
+        self.order(command, &[]).map_err(|error| match error {
+            Error::Usage { reason } => Error::Refused { reason },
+            error => error,
+        })
+    }
+
     pub(super) fn snapshot(&self) -> Result<Snapshot> {
         let mut snapshot = decode_snapshot(&self.ask(&["STATUS"])?)?;
         snapshot.summary = self.complete_commands(&snapshot.summary);
@@ -117,7 +126,7 @@ pub(super) fn refusal(reply: Reply) -> Result<String> {
 }
 
 /// Converts a reply that `command` should not have got. `ERR` means that the request is invalid.
-fn unexpected(command: &'static str, reply: Reply) -> Error {
+pub(super) fn unexpected(command: &'static str, reply: Reply) -> Error {
     match reply {
         Reply::Error(text) => match text.strip_prefix("ERR ") {
             Some(reason) => Error::Usage { reason: reason.to_owned() },

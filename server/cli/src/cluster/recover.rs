@@ -12,6 +12,7 @@ use strandline_cli_common::outln;
 use strandline_client::Reply;
 
 use super::Target;
+use super::query::unexpected;
 
 /// How long to wait for the rebuilt groups. Each survivor must first apply its whole log.
 const RESUME_MAX: Duration = Duration::from_secs(120);
@@ -76,6 +77,9 @@ fn ask(target: &Target, words: &[String]) -> Result<Plan> {
     let reply = target.ask(&Vec::from_iter(request))?;
     let plan = match &reply {
         Reply::Bulk(json) => serde_json::from_slice(json).ok(),
+        Reply::Error(text) if text.contains("is standalone") => {
+            return Err(unexpected("MEMBER RECOVER", reply));
+        }
         Reply::Error(text) => {
             return Err(Error::Refused { reason: text.trim_start_matches("ERR ").to_owned() });
         }

@@ -91,7 +91,7 @@ pub(super) fn run(args: &RemoveArgs) -> Result<bool> {
             Ok(true)
         }
         Progress::Cancelled => {
-            Err(Error::Refused { reason: format!("the removal of node {id} has been cancelled") })
+            Err(Error::Wrong { reason: format!("the removal of node {id} has been cancelled") })
         }
         Progress::Waiting(reason) => {
             removal.print_timeout(seconds, &reason);

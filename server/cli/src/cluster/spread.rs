@@ -195,7 +195,7 @@ impl Prefix<'_> {
     }
 
     fn overruled(&self, what: &str) -> Error {
-        Error::Refused { reason: format!("prefix '{}' has been {what} meanwhile", self.text) }
+        Error::Wrong { reason: format!("prefix '{}' has been {what} meanwhile", self.text) }
     }
 
     /// Shows `advance` one snapshot after another until it ends, and prints why it waits.

@@ -49,7 +49,8 @@ struct Problems {
     problems: Vec<Problem>,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct Problem {
     severity: String,
     description: String,

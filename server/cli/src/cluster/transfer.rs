@@ -9,7 +9,7 @@ use strandline_client::Reply;
 use strandline_server::monitor::status::Snapshot;
 
 use super::Target;
-use super::query::{has_planned_groups, refusal};
+use super::query::{has_planned_groups, refusal, unexpected};
 
 /// How long to wait for a leadership transfer.
 const TRANSFER_MAX: Duration = Duration::from_secs(10);
@@ -64,7 +64,7 @@ fn transfer_only_group(args: &TransferArgs, before: &Snapshot) -> Result<bool> {
         }
     };
     if !reply.is_ok() {
-        return Err(Error::UnexpectedReply { command: "FAILOVER", reply: format!("{reply:?}") });
+        return Err(unexpected("FAILOVER", reply));
     }
 
     let began = Instant::now();
@@ -82,18 +82,18 @@ fn transfer_only_group(args: &TransferArgs, before: &Snapshot) -> Result<bool> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    outln!("leadership did not move within {} s", TRANSFER_MAX.as_secs());
-    Ok(false)
+    let reason = format!(
+        "leadership did not move within {} s; see `strandline cluster status`",
+        TRANSFER_MAX.as_secs()
+    );
+    Err(Error::Wrong { reason })
 }
 
 /// Makes the target node hand over all groups that it leads.
 fn transfer_groups(args: &TransferArgs) -> Result<bool> {
     let words: Vec<&str> = ["MEMBER", "TRANSFER"].into_iter().chain(args.to.as_deref()).collect();
     let reply = args.target.ask(&words)?;
-    let Reply::Array(groups) = reply else {
-        outln!("{}", refusal(reply)?);
-        return Ok(false);
-    };
+    let Reply::Array(groups) = reply else { return Err(Error::Wrong { reason: refusal(reply)? }) };
 
     let leaders = groups.iter().filter_map(|pair| match pair.items() {
         [Reply::Integer(group), Reply::Integer(node)] => Some((group, node)),

@@ -7,7 +7,7 @@ use super::Target;
 
 pub(super) fn run(target: &Target) -> Result<bool> {
     let before = target.member_snapshot()?.cluster_version.unwrap_or_default().active;
-    target.order("MEMBER UPGRADE", &[])?;
+    target.order_plain("MEMBER UPGRADE")?;
     let after = target.member_snapshot()?.cluster_version.unwrap_or_default().active;
 
     if target.json {

@@ -93,18 +93,27 @@ impl MembershipFile {
 ///
 /// # Errors
 ///
-/// If the file cannot be read or decoded.
+/// If the file cannot be read. The kind is `InvalidData` if it is damaged, and `Unsupported` if it has
+/// another version.
 pub fn check_membership_file(dir: &Path) -> io::Result<()> {
     unless_missing(disk::read(dir.join(MEMBERSHIP_FILE)).and_then(|bytes| decode(&bytes).map(drop)))
 }
 
 fn decode(bytes: &[u8]) -> io::Result<Membership> {
-    let reason = match serde_json::from_slice::<Membership>(bytes) {
-        Ok(membership) if membership.version == VERSION => return Ok(membership),
-        Ok(membership) => format!("has the unknown version {}", membership.version),
-        Err(error) => format!("is damaged: {error}"),
+    let damaged = |error: serde_json::Error| {
+        io::Error::new(io::ErrorKind::InvalidData, format!("{MEMBERSHIP_FILE} is damaged: {error}"))
     };
-    Err(io::Error::other(format!("{MEMBERSHIP_FILE} {reason}")))
+
+    // Another version can have other fields.
+    let file: serde_json::Value = serde_json::from_slice(bytes).map_err(damaged)?;
+    let version = u32::deserialize(&file["version"]).map_err(damaged)?;
+    if version != VERSION {
+        let reason = format!(
+            "{MEMBERSHIP_FILE} has the unknown version {version}; use the program that wrote it"
+        );
+        return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
+    }
+    Membership::deserialize(file).map_err(damaged)
 }
 
 fn unless_missing(result: io::Result<()>) -> io::Result<()> {

@@ -17,6 +17,8 @@ pub const STATE_FILE: &str = "replication-state";
 
 const MAGIC: [u8; 4] = *b"SLST";
 const VERSION: u16 = 2;
+/// The start of the description of a file in another format.
+const OTHER_VERSION: &str = "format version";
 /// The version without the field `user`. It is still written if that field is empty.
 const VERSION_WITHOUT_USER: u16 = 1;
 const HEADER_LEN: usize = 32;
@@ -100,6 +102,12 @@ pub fn remedy(path: &Path) -> String {
 }
 
 fn refused(path: &Path, offset: usize, reason: &str) -> Error {
+    // The checksum is right, so the file is not corrupt.
+    if reason.starts_with(OTHER_VERSION) {
+        let reason = format!("{}: {reason}; use the program that wrote it", path.display());
+        return Error::WrongDirectory { reason };
+    }
+
     // A user who inspects some other file must not be advised to overwrite it.
     let advice = if path.ends_with(group_dir(Path::new("")).join(STATE_FILE)) {
         remedy(path)
@@ -279,7 +287,7 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
 
     let version = u16::from_le_bytes([header[4], header[5]]);
     if !(VERSION_WITHOUT_USER..=VERSION).contains(&version) {
-        let reason = format!("format version {version} is not supported; the newest is {VERSION}");
+        let reason = format!("{OTHER_VERSION} {version} is not supported; the newest is {VERSION}");
         return Err((4, reason));
     }
     let flags = header[6];

@@ -221,7 +221,7 @@ fn a_spread_database_is_copied_through_any_node_and_restored_in_parts() {
         restored.restart(index);
     }
     restored.await_summary(2, "do not have parts of the same restore");
-    assert_exit(restored.admin(2, "init"), 2, "has data");
+    assert_exit(restored.admin(2, "init"), 3, "has data");
 
     restored.kill(0);
     std::fs::remove_dir_all(restored.data(0)).unwrap();

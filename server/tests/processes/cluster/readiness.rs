@@ -18,7 +18,7 @@ fn init_is_neither_advised_nor_allowed_beside_a_running_server() {
 
     let status = node.await_word("status", "a server that may have data is running");
     assert!(!status.contains("cluster init"), "{status}");
-    assert_exit(node.admin("cluster init"), 2, "may have data");
+    assert_exit(node.admin("cluster init"), 3, "may have data");
 
     drop(single);
     let status = node.await_word("status", "has been running");

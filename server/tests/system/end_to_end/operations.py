@@ -249,7 +249,7 @@ def status(site):
 def refuse_cluster_commands(site):
     for words in (["init"], ["remove", 1], ["transfer"], ["move", 0, "--to", 1], ["recover"],
                   ["set", "--route", "chain"]):
-        output = site.run("cluster", *words, codes=(2, 3))
+        output = site.run("cluster", *words, codes=(2,))
         assert "standalone" in output, f"{words}: {output}"
 
 
