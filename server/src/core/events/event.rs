@@ -138,6 +138,9 @@ pub enum Event {
     LoginsNoLongerFailing { node: u64 },
     /// `strandline notify test` was run.
     Test,
+    /// An event of a newer version. It is [dropped](super::Events::merge) on arrival.
+    #[serde(other)]
+    Unknown,
 }
 
 /// How urgent an event is.
@@ -329,7 +332,7 @@ impl Event {
                 Some(node) => format!("limit/node-{node}/{limit}"),
                 None => format!("limit/cluster/{limit}"),
             },
-            LeaderChanged { .. } | Test => return None,
+            LeaderChanged { .. } | Test | Unknown => return None,
         })
     }
 
@@ -642,6 +645,7 @@ impl fmt::Display for Event {
                 write!(out, "{} is no longer near its limit on {limit}", owner(node))
             }
             Test => out.write_str("this is a test of the alert channels"),
+            Unknown => out.write_str("a newer node has reported an event"),
         }
     }
 }

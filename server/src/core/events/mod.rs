@@ -155,10 +155,13 @@ impl Events {
         self.sender.subscribe()
     }
 
-    /// Adds the events of other nodes to the history. Known events are ignored.
+    /// Adds the events of other nodes to the history. Those that it has already are ignored.
+    ///
+    /// So are those of an unknown type. This node could neither end their conditions nor pass them
+    /// on intact.
     pub fn merge(&self, records: impl IntoIterator<Item = Record>) {
         let mut state = lock(&self.state);
-        for record in records {
+        for record in records.into_iter().filter(|record| record.event != Event::Unknown) {
             state.insert(record);
         }
     }
@@ -236,6 +239,17 @@ mod tests {
         events.merge([began.clone()]);
         assert_eq!(subscriber.try_recv().unwrap().ends, Some(began.id));
         assert_eq!((events.open().len(), events.recent().len()), (0, 2));
+    }
+
+    #[test]
+    fn an_event_of_a_newer_node_does_not_hide_the_others() {
+        let mut json = serde_json::json!([Record::new(down(), 1), Record::new(down(), 2)]);
+        json[0]["type"] = "from-the-future".into();
+
+        let events = Events::default();
+        events.merge(serde_json::from_value::<Vec<Record>>(json).unwrap());
+        let reporters: Vec<u64> = events.known().iter().map(|record| record.reporter).collect();
+        assert_eq!(reporters, [2]);
     }
 
     #[test]
