@@ -10,6 +10,8 @@ use clap::{Args, ValueEnum};
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::{out, outln};
 use strandline_disk::Disk;
+use strandline_engine::Error::{Malformed, Wal};
+use strandline_wal::Error::Corruption;
 
 use crate::owner::Owner;
 use crate::store::reading_disk;
@@ -44,9 +46,14 @@ enum FileKind {
     ReplicationState,
 }
 
-/// Prints the file. That succeeds if it can be read, even if it is corrupt.
+/// Prints the file. That succeeds even if it is corrupt, unless no part of it can be shown.
 pub(crate) fn run(args: &InspectArgs, owner: &dyn Owner) -> Result<()> {
-    let text = describe(args, owner)?;
+    let text = describe(args, owner).map_err(|error| match error {
+        Error::Store(Wal(Corruption { .. }) | Malformed { .. }) => {
+            Error::Wrong { reason: error.to_string() }
+        }
+        error => error,
+    })?;
     if args.json {
         outln!("{}", serde_json::json!({"path": args.path.display().to_string(), "text": text}));
     } else {

@@ -61,6 +61,9 @@ pub enum Error {
     /// Generating a key or certificate failed.
     #[error("cannot generate a certificate: {0}")]
     Generate(String),
+    /// A certificate cannot have this name.
+    #[error("{0:?} is not a host name or an IP address; leave out any port")]
+    Host(String),
     /// The processor lacks instructions that the cryptography needs.
     #[error(
         "this processor lacks the instructions that TLS needs; use an encrypted tunnel instead"

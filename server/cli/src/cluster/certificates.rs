@@ -73,10 +73,14 @@ pub(super) fn make(args: &CertificatesArgs) -> Result<bool> {
 /// Generates the certificate `name` for `hosts` in `dir` and returns the paths of the files.
 #[cfg(feature = "tls")]
 fn make_in(dir: &Path, name: &str, hosts: &[&str]) -> Result<Vec<PathBuf>> {
+    use strandline_node::transport::tls;
+
     std::fs::create_dir_all(dir).map_err(Error::path("create directory", dir))?;
     let now_s = strandline_node::platform::clock::now_ms() / 1000;
-    let made = strandline_node::transport::tls::make_certificates(dir, name, hosts, now_s);
-    made.map_err(|error| Error::Refused { reason: error.to_string() })
+    tls::make_certificates(dir, name, hosts, now_s).map_err(|error| match error {
+        tls::Error::Host(_) => Error::Usage { reason: error.to_string() },
+        _ => Error::Refused { reason: error.to_string() },
+    })
 }
 
 /// Fails, because this build has no TLS support.

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use strandline_cli_common::error::Result;
+use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::outln;
 use strandline_server::monitor::status::Snapshot;
 
@@ -30,7 +30,14 @@ pub(super) fn run(InitArgs { target }: &InitArgs) -> Result<bool> {
     target.order_plain("MEMBER INIT")?;
 
     let was_member = before.cluster_id.is_some();
-    let after = if was_member { before } else { await_leader(target)? };
+    let after = match if was_member { Ok(before) } else { await_leader(target) } {
+        // The password of a restored directory applies only once the node has a cluster.
+        Err(Error::UnexpectedReply { reply, .. }) if reply.starts_with("NOAUTH") => {
+            print_protected(target);
+            return Ok(true);
+        }
+        after => after?,
+    };
     let Snapshot { node_id, cluster_id, summary, .. } = &after;
 
     // The node may have been admitted to an existing cluster just before the request.
@@ -58,6 +65,15 @@ pub(super) fn run(InitArgs { target }: &InitArgs) -> Result<bool> {
         None => outln!("{node} has not founded a cluster yet. {summary}"),
     }
     Ok(cluster_id.is_some())
+}
+
+/// Prints the result for a node that no longer shows its cluster to this user.
+fn print_protected(target: &Target) {
+    if target.json {
+        outln!("{}", serde_json::json!({ "founded": null, "cluster_id": null, "node_id": null }));
+    } else {
+        outln!("{} belongs to a cluster, and now asks for its password", target.node);
+    }
 }
 
 /// Returns the node's snapshot once it knows a leader, or when the time is up.

@@ -111,8 +111,7 @@ fn alternative_name(host: &str) -> Result<rcgen::SanType, Error> {
     }
 
     if rustls::pki_types::DnsName::try_from(host.strip_prefix("*.").unwrap_or(host)).is_err() {
-        let reason = format!("{host:?} is not a host name or an IP address; leave out any port");
-        return Err(Error::Generate(reason));
+        return Err(Error::Host(host.to_owned()));
     }
     Ok(rcgen::SanType::DnsName(host.try_into().map_err(failed)?))
 }
