@@ -8,6 +8,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use strandline_cli_common::error::{self, Error, Result};
+use strandline_cli_common::interrupt;
 use strandline_server::config::Config;
 use strandline_server::config::logging;
 use strandline_server::core::descriptors;
@@ -51,6 +52,8 @@ fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
     // The kernel drops signals that PID 1 does not handle, so install the handlers before the
     // store opens, which can take long.
     let signals = SignalHandler::install(settings.clone())?;
+    // This lets a signal end the wait of an error message for a full pipe.
+    interrupt::watch()?;
     let runtime = tokio::runtime::Builder::new_current_thread().build();
     let runtime = runtime.map_err(|source| Error::System { what: "an event loop", source })?;
     preflight::run(&config)?;
@@ -83,13 +86,23 @@ fn serve(settings: &SettingFlags, config: Config) -> Result<()> {
 fn announce_ready(config: &Config, node: &start::RunningServer) {
     let addresses = node.addresses().into_iter().map(|address| address.to_string());
     let socket = config.unixsocket.as_ref().map(|path| path.display().to_string());
-    let mut output = std::io::stdout().lock();
-    for address in addresses.chain(socket) {
+    let addresses: Vec<_> = addresses.chain(socket).collect();
+    for address in &addresses {
         tracing::info!("accepting connections on {address}");
-        // The reader of standard output may have exited, which must not stop the server.
-        let _ = writeln!(output, "ready on {address}");
     }
-    let _ = output.flush();
+
+    // A full pipe blocks the write, and this thread must stay free to stop the server.
+    let print = move || {
+        let mut output = std::io::stdout().lock();
+        for address in addresses {
+            // The reader of standard output may have exited, which must not stop the server.
+            let _ = writeln!(output, "ready on {address}");
+        }
+        let _ = output.flush();
+        service::finish_detaching();
+    };
+    if let Err(error) = std::thread::Builder::new().name("ready".into()).spawn(print) {
+        tracing::warn!(%error, "cannot print that the server is ready");
+    }
     service::notify("READY=1");
-    service::finish_detaching();
 }

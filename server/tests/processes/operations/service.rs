@@ -1,16 +1,19 @@
 //! Signals, `daemonize`, systemd's readiness notification and running as PID 1.
 
 use std::fs;
+use std::io::{self, PipeReader, Write};
+use std::net::TcpStream;
 use std::os::unix::net::UnixDatagram;
 
+use rustix::io::ioctl_fionbio;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::client::Client;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
 use crate::common::process::{
-    PATIENCE, assert_exit, await_answer, await_file, await_true, binary_path, clean_command,
-    is_available, own_port, strandline,
+    PATIENCE, assert_exit, await_answer, await_file, await_true, binary, binary_path,
+    clean_command, is_available, own_port, strandline,
 };
 
 #[test]
@@ -46,6 +49,46 @@ fn systemd_is_notified_and_daemonize_is_ignored_under_it() {
     server.signal(Signal::TERM);
     assert_eq!(next_state(), "STOPPING=1");
     assert!(server.await_exit());
+}
+
+/// Starts the program with its output and its errors going to a pipe that is full. Also returns the
+/// pipe's other end, which must stay open.
+fn start_on_full_pipe(arguments: &str) -> (Node, PipeReader) {
+    let (reader, mut writer) = io::pipe().unwrap();
+    ioctl_fionbio(&writer, true).unwrap();
+    while writer.write(&[0]).is_ok() {}
+    ioctl_fionbio(&writer, false).unwrap();
+
+    let dir = Directory::new();
+    let mut command = binary();
+    command.args(arguments.split(' ')).current_dir(dir.sibling(""));
+    command.stdout(writer.try_clone().unwrap()).stderr(writer);
+    (Node::adopt(dir, &mut command), reader)
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_server_that_starts_on_a_full_pipe_stops_on_sigterm() {
+    let port = own_port();
+    let (mut server, _pipe) =
+        start_on_full_pipe(&format!("serve --dir data --port {port} --pidfile pid"));
+    await_true("the server has started", || server.dir.sibling("pid").exists());
+    assert_eq!(Client::connect(port).unwrap().ask("set a 1"), "OK");
+
+    server.terminate();
+    assert!(server.await_exit());
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_subcommand_that_prints_to_a_full_pipe_stops_on_sigterm() {
+    let port = own_port();
+    let (mut witness, _pipe) =
+        start_on_full_pipe(&format!("fuzz witness --listen 127.0.0.1:{port}"));
+    await_true("it listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+
+    witness.terminate();
+    witness.await_exit();
 }
 
 #[test]
