@@ -147,7 +147,7 @@ pub enum Error {
         path: PathBuf,
     },
     /// A write failed and could not be repeated in another segment. Every append returns this error
-    /// until the log is reopened.
+    /// until the log is resumed or reopened.
     #[error(
         "the log stopped after a failed write ({reason}); no later write was acknowledged; \
          check the disk, then reopen the log"

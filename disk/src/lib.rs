@@ -263,6 +263,11 @@ pub trait File: Any + Send + Sync + fmt::Debug {
     /// Sets the length to `len` bytes and reserves the blocks if the file system can. The new
     /// contents are unspecified. A full disk may be reported here or by a later write.
     fn allocate(&self, len: u64) -> Result<()>;
+    /// Fails with [`Error::Vanished`] if the path of a [log](OpenMode::Log) file no longer leads to
+    /// it. The default suits files that cannot tell.
+    fn check_path(&self) -> Result<()> {
+        Ok(())
+    }
     /// Returns whether the length is zero.
     fn is_empty(&self) -> Result<bool> {
         Ok(self.len()? == 0)

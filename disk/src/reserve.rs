@@ -707,6 +707,10 @@ impl File for ReservedFile {
         self.reserve.retry(len, || self.inner.allocate(len))
     }
 
+    fn check_path(&self) -> Result<()> {
+        self.inner.check_path()
+    }
+
     fn is_empty(&self) -> Result<bool> {
         self.inner.is_empty()
     }

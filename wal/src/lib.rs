@@ -21,7 +21,7 @@
 //! | suspect tail | Invalid data at the end of the log: either a torn write or corruption. |
 //! | fence | To discard a suspect tail by starting a segment whose first LSN is that of the tail. |
 //! | trim, truncate | To drop the oldest records, and to drop the newest ones. |
-//! | poisoned | Refusing all appends until reopened, because a write and its retry have failed. |
+//! | poisoned | Refusing appends until resumed or reopened, after a write and its retry have failed. |
 //! | owner | The code that has opened the log, such as a storage engine. |
 //!
 //! A range of LSNs is either `first..=last` or `first..end`, so `end = last + 1`.

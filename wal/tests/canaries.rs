@@ -54,9 +54,13 @@ fn repair_with_windows_rules(seed: u64, _: Family) {
     scenarios::repair_with_windows_rules(seed);
 }
 
+fn resume_after_outages(seed: u64, family: Family) {
+    scenarios::resume_after_outages(seed, family);
+}
+
 /// Each entry has a canary, its budget of seeds, the checker that must detect it, and a fragment of
 /// the expected message.
-const CANARIES: [(&str, u64, Checker, &str); 16] = [
+const CANARIES: [(&str, u64, Checker, &str); 17] = [
     ("wal/no-directory-sync-after-create", 50, simulation, ""),
     ("wal/corruption-taken-for-torn-tail", 200, flipped_bit, "no error was reported"),
     ("wal/sync-error-ignored", 50, simulation, ""),
@@ -73,6 +77,7 @@ const CANARIES: [(&str, u64, Checker, &str); 16] = [
     ("wal/follower-searches-only-nearby", 1, follow_lost_header, "no error was reported"),
     ("wal/needed-records-skipped", 1, skip_unneeded, "a needed record was skipped"),
     ("wal/replaced-segment-not-restored", 1, repair_with_windows_rules, "no such file"),
+    ("wal/poison-drops-failed-groups", 10, resume_after_outages, ""),
 ];
 
 /// Runs a checker on its own thread, so that a hang can be detected. Returns the message of its

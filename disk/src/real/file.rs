@@ -318,6 +318,10 @@ impl File for RealFile {
         !self.direct && platform::read_cached(&self.file, into, offset)
     }
 
+    fn check_path(&self) -> Result<()> {
+        self.verify_path()
+    }
+
     fn prefetch(&self, offset: u64, len: u64) {
         if !self.direct {
             platform::prefetch(&self.file, offset, len);

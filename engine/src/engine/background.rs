@@ -531,6 +531,17 @@ impl Background {
         }
     }
 
+    /// Returns whether work is refused because the manifest has failed.
+    pub(crate) fn is_read_only(&self) -> bool {
+        matches!(self.lock().error, Some(Error::ReadOnly { .. }))
+    }
+
+    /// Forgets the last failure, and tries the work again.
+    pub(crate) fn resume(&self) {
+        *self.lock() = BackgroundState::default();
+        self.wake();
+    }
+
     /// Wakes the job for flushes unless the disk was full. In that case the next rejected write
     /// wakes it.
     pub(crate) fn wake_unless_full(&self) {

@@ -5,6 +5,8 @@
 //! and polls for their completion, or leaves them to threads that run `lead`. In both cases, the
 //! WAL's durability hook applies the entries.
 
+use strandline_wal::Space;
+
 use crate::{Engine, Error, Result};
 
 impl Engine {
@@ -25,6 +27,30 @@ impl Engine {
     /// The error that stopped the WAL. The state machine has been notified of it.
     pub fn submit_due(&self) -> Result<()> {
         self.stepped(self.inner.wal.submit_due())
+    }
+
+    /// Returns whether a failed write has stopped the WAL or the manifest. This does no I/O.
+    pub fn has_failed_write(&self) -> bool {
+        self.inner.wal.stats().space == Space::Poisoned || self.inner.background.is_read_only()
+    }
+
+    /// Continues after a [failed write](Engine::has_failed_write), if the disk works again.
+    ///
+    /// Unlike reopening, this discards nothing that is only in memory, and reads continue
+    /// throughout. On return, every entry that was appended is durable, and a standalone store has
+    /// applied it. That includes the entries whose outcome was reported as unknown.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Wal::resume`](strandline_wal::Wal::resume) and
+    /// [`check_running`](Engine::check_running). The call may be repeated.
+    pub fn resume(&self) -> Result<()> {
+        self.check_running()?;
+        // The WAL goes first, because it notices a directory that has been replaced.
+        self.stepped(self.inner.wal.resume())?;
+        self.inner.tree.resume()?;
+        self.inner.background.resume();
+        self.check_running()
     }
 
     /// Notifies the state machine if a call of the WAL has failed.

@@ -18,7 +18,7 @@
 //!
 //! - After a failed write or sync, nothing is appended to the file again. If the disk was full, the
 //!   next edit goes to a new manifest. After any other error, all edits are rejected until the tree
-//!   is reopened.
+//!   is resumed or reopened.
 //! - After a failed append, it is unknown whether the edit is in the file. The caller must keep the
 //!   files that it names until another manifest is in use.
 //! - Records that are read on opening may not be durable, because a killed process leaves unsynced
@@ -105,7 +105,7 @@ enum Health {
     Ready,
     /// The next edit must start a new file.
     Retired,
-    /// Edits are rejected until the tree is reopened.
+    /// Edits are rejected until the tree is resumed or reopened.
     Failed(strandline_wal::Error),
 }
 
@@ -233,6 +233,16 @@ impl Manifest {
         }
     }
 
+    /// Lets a failed manifest accept edits again, the first of which starts a new file. Returns
+    /// whether it had failed.
+    pub(crate) fn resume(&mut self) -> bool {
+        let has_failed = matches!(self.health, Health::Failed(_));
+        if has_failed {
+            self.health = Health::Retired;
+        }
+        has_failed
+    }
+
     /// Checks that the manifest accepts edits.
     ///
     /// # Errors
@@ -329,7 +339,7 @@ impl Manifest {
 
     /// Writes the contents to a new file and makes that file current.
     fn begin(&mut self) -> Result<()> {
-        assert!(self.check().is_ok(), "a failed manifest is replaced only by reopening");
+        assert!(self.check().is_ok(), "a failed manifest is replaced only on request");
         assert!(self.next_number > self.number, "the new manifest is not the one to be removed");
 
         // Retire the old file first. Once `CURRENT` has been touched, a power cut may leave it

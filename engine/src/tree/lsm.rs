@@ -346,6 +346,20 @@ impl Tree {
         self.install(Edit::default(), &[], |_| ())
     }
 
+    /// Replaces a failed manifest with a new one, which is written from memory.
+    ///
+    /// # Errors
+    ///
+    /// If the disk still fails.
+    pub(crate) fn resume(&self) -> Result<()> {
+        let _guard = self.storage.lock_for_changes()?;
+        let has_failed = self.manifest().resume();
+        if !has_failed || self.is_without_tables() {
+            return Ok(());
+        }
+        self.install(Edit::default(), &[], |_| ())
+    }
+
     /// Asserts that the state needs no entry before `first`, even after a power cut (invariant E5).
     /// A tree without tables needs none, because only a checkpoint can make it usable.
     pub(crate) fn assert_log_may_start_at(&self, first: Index) {

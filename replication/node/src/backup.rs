@@ -130,7 +130,7 @@ impl Source for GroupSource {
     /// refusals are retried for `CONFIRM_TIMEOUT`.
     fn confirm(&self) -> std::result::Result<(), String> {
         if let Some(failure) = self.group.failure() {
-            return Err(failure.into());
+            return Err(failure);
         }
         // Without a majority no confirmation can come, and waiting would only delay the shutdown.
         let has_given_up = || self.node.iter().any(|node| node.has_given_up_on(self.group.id()));

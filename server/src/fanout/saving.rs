@@ -44,7 +44,7 @@ async fn wait_for_disk(store: &Store, timeout: Duration) -> Result<(), String> {
     store.group().drive();
     while store.engine().durable() < wanted {
         if let Some(reason) = store.group().failure() {
-            return Err(reason.to_string());
+            return Err(reason);
         }
         if Instant::now() >= deadline {
             return Err("it takes longer than write-timeout-ms; try again".into());

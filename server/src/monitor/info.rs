@@ -330,7 +330,7 @@ fn strandline(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> st
     let engine = store.engine().stats().0;
     let stores = core.stores();
     let stopped = stores.iter().find_map(|store| store.group().failure());
-    let stopped = stopped.unwrap_or("").replace(['\r', '\n'], " ");
+    let stopped = stopped.unwrap_or_default().replace(['\r', '\n'], " ");
     let all: Vec<_> = stores.iter().map(|store| store.engine().stats()).collect();
     let stored_bytes: u64 = all.iter().map(|(engine, _)| engine.stored_bytes()).sum();
     let is_full = all.iter().any(|(_, wal)| wal.space == Space::Full);

@@ -1,5 +1,5 @@
-//! The background thread: active expiry, deletion of flushed databases, periodic syncs and log
-//! retention.
+//! The background thread: active expiry, deletion of flushed databases, periodic syncs, log
+//! retention, and resuming a standalone store after a disk error.
 //!
 //! Several times a second it looks for rows to delete and proposes a request for each backlog. The
 //! executor decides which rows when it runs the request. Clients and the thread's other duties get
@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_engine::{Engine, Index, Result};
+use strandline_node::backoff::Backoff;
 use strandline_node::platform::clock::{self, Instant};
 use strandline_node::platform::thread;
 use strandline_redis::executor::expiry::{ActiveExpiry, Due};
@@ -86,7 +87,8 @@ impl Writes {
 
 /// Logs when the log runs out of space and when it recovers.
 fn log_space_change(space: Space, before: &mut Space, has_copies: bool) {
-    if std::mem::replace(before, space) == space {
+    // A log that stops or resumes is reported elsewhere.
+    if space == Space::Poisoned || std::mem::replace(before, space) == space {
         return;
     }
     match space {
@@ -163,6 +165,11 @@ pub fn run(server: &Arc<Server>) {
             rest = rest.min(rest_after(store, slices, begun.elapsed()));
         }
     }
+
+    // This is the last chance for the writes that were acknowledged from memory.
+    for store in server.stores().iter().filter(|store| store.group().can_resume()) {
+        store.resume();
+    }
 }
 
 /// Proposes the due requests of all stores together, so that they share one round trip. Returns for
@@ -218,6 +225,8 @@ struct Duties {
     asked: Index,
     /// The store's number of scrub passes when the replication state was last scrubbed.
     scrub_passes: u64,
+    /// Decides when a store that a disk error has stopped is resumed.
+    backoff: Backoff,
 }
 
 impl Duties {
@@ -237,6 +246,7 @@ impl Duties {
             synced: now,
             asked: Index(u64::MAX),
             scrub_passes: 0,
+            backoff: Backoff::default(),
         }
     }
 
@@ -257,6 +267,11 @@ impl Duties {
 
     /// Performs one iteration, and returns the deletions that are due.
     fn perform(&mut self, server: &Server) -> Vec<Due> {
+        if self.store.group().can_resume() && self.backoff.is_due() {
+            self.store.resume();
+            self.backoff.note_attempt();
+        }
+
         let kept_max = server.config().retention_bytes_max;
         if let Some(store) = server.replicaof.store() {
             if let Err(error) = self.check_replication_state(store) {

@@ -242,7 +242,7 @@ impl Host for RealHost {
         if self.group.is_removed() {
             return Some(Error::Removed { dir: self.group.id().dir(self.node.dir()) });
         }
-        let stopped = |reason: &str| engine::Error::Stopped { reason: reason.into() }.into();
+        let stopped = |reason| engine::Error::Stopped { reason }.into();
         self.group.failure().map(stopped)
     }
 

@@ -11,15 +11,15 @@
 //! volume.
 
 use std::path::{Path, PathBuf};
-use std::sync::TryLockError;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, TryLockError};
 use std::time::Duration;
 
-use strandline_disk::{canary, finish_removals, remove_name};
+use strandline_disk::{DurableWrite, canary, finish_removals, remove_name, write_now};
 
 use super::waiters::WakeReason;
 use super::{Shared, lock};
-use crate::format::segment::{Segment, SegmentId, unfinished};
+use crate::format::segment::{Segment, SegmentHeader, SegmentId, unfinished};
 use crate::segments::create::{Pace, create_segment, unthrottled};
 use crate::sync::{Mutex, MutexGuard};
 use crate::write::{Append, Refused};
@@ -208,6 +208,77 @@ impl Shared {
             // A failure poisons the log, which ends the loop.
             let _ = self.preallocate_locked(&mut files, &mut unthrottled);
         }
+    }
+
+    /// Implements [`Wal::resume`](crate::Wal::resume).
+    pub(crate) fn resume(&self) -> Result<()> {
+        self.check_paths()?;
+        self.add_tested_segment()?;
+
+        let mut state = self.lock_now();
+        state.core.resume();
+        state.notify_worker();
+        // Records that became durable together with the failure have not been acknowledged yet.
+        self.acknowledge(state);
+        self.drain()?;
+        // If only a marker had failed, no record has started a new segment.
+        self.seal_while(|core| !core.segments().is_header_current())?;
+
+        // Otherwise each outage would cost a few segments of space until the log is reopened.
+        let mut files = self.lock_files();
+        let names = self.disk.list(&self.dir).unwrap_or_default();
+        let unfinished = names.iter().filter(|name| unfinished(name).is_some());
+        files.removable.extend(unfinished.map(|name| self.dir.join(name)));
+
+        let mut state = self.lock();
+        files.removable.extend(state.core.take_abandoned());
+        state.notify_worker();
+        Ok(())
+    }
+
+    /// Checks that recovery would still find the segments. A stopped log makes no write that would
+    /// notice their loss, and it must not continue in a directory that lacks its earlier records.
+    fn check_paths(&self) -> Result<()> {
+        let state = self.lock();
+        let segments = state.core.segments();
+        let sealed = segments.sealed().iter().map(|live| &live.segment);
+        let all: Vec<_> = sealed.chain([&segments.active().segment]).cloned().collect();
+        drop(state);
+
+        all.iter().try_for_each(|segment| segment.file.check_path())
+    }
+
+    /// Gives a poisoned log a new segment that has taken a durable write. This tests the disk at no
+    /// cost, whereas each failed rewrite would use up segments.
+    fn add_tested_segment(&self) -> Result<()> {
+        let mut files = self.lock_files();
+        let state = self.lock();
+        if !matches!(state.core.failure(), Some(Error::Poisoned { .. })) {
+            return Ok(());
+        }
+        let len = state.core.pool().segment_size();
+        let log_id = state.core.segments().active().header.log_id;
+        drop(state);
+
+        // The log's own queue may be polled by an event loop, which would take the completion.
+        let queue = self.disk.write_queue()?;
+        let id = SegmentId(files.next_id);
+        files.next_id += 1;
+        let segment = create_segment(&*self.disk, &self.dir, id, len, log_id, &mut unthrottled)?;
+
+        let bytes = Arc::new(SegmentHeader { log_id, len, ..SegmentHeader::default() }.encode());
+        let write = DurableWrite { id: 0, file: segment.file.clone(), offset: 0, bytes };
+        if let Err(error) = write_now(&*queue, write) {
+            files.remove_later(vec![segment]);
+            // The worker removes a file that is left, once the log runs again.
+            let _ = self.remove_files(&mut files.removable);
+            return Err(error);
+        }
+
+        let mut state = self.lock();
+        state.core.count_preallocation(len);
+        state.core.pool_mut().add(segment);
+        Ok(())
     }
 
     /// Creates the reserve segment of a log that is being opened. A log without a worker gets its

@@ -54,6 +54,8 @@ pub(crate) struct SegmentSet {
     has_failed: bool,
     /// Segments emptied by a truncation. They are released when the next header is durable.
     dropped: Vec<Arc<LiveSegment>>,
+    /// The files of segments that stayed empty because a write failed, with their sequence numbers.
+    abandoned: Vec<(u64, PathBuf)>,
     /// Segments that are no longer needed but have not been recycled or removed yet.
     released: Vec<Arc<LiveSegment>>,
     /// The files that must not be recycled: they are corrupt, missing, or open only for reading.
@@ -82,6 +84,7 @@ impl SegmentSet {
             active,
             has_failed: false,
             dropped: Vec::new(),
+            abandoned: Vec::new(),
             released: Vec::new(),
             unusable: Vec::new(),
             trimmed: header.trimmed,
@@ -199,7 +202,9 @@ impl SegmentSet {
         // rewritten that.
         if has_records {
             self.sealed.push_back(Arc::new(finished));
-        } else if !has_failed {
+        } else if has_failed {
+            self.abandoned.push((old.sequence, finished.segment.path));
+        } else {
             self.dropped.push(Arc::new(finished));
         }
 
@@ -213,6 +218,14 @@ impl SegmentSet {
         self.truncated = None;
         self.released.append(&mut self.dropped);
         self.footers.release();
+    }
+
+    /// Returns the files of the segments that stayed empty because a write failed, and that a
+    /// durable header has superseded. Recovery does not expect them, so they can be removed.
+    pub(crate) fn take_abandoned(&mut self) -> Vec<PathBuf> {
+        let durable = self.durable_header.sequence;
+        let superseded = self.abandoned.extract_if(.., |(sequence, _)| *sequence < durable);
+        superseded.map(|(_, path)| path).collect()
     }
 
     /// Drops the records after `last`. The next header makes this durable.

@@ -479,6 +479,18 @@ impl Wal {
         self.shared.fence()
     }
 
+    /// Lets a [poisoned](Error::Poisoned) log continue, if the disk works again. All records that it
+    /// had accepted are written from memory into a new segment, and are durable on return. That
+    /// includes those whose callers have got an error. A log that is running is only synced.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Vanished`] if a segment is no longer in its place, [`Error::Closed`], or the error
+    /// of the disk. The records stay in memory, and the call may be repeated.
+    pub fn resume(&self) -> Result<()> {
+        self.shared.resume()
+    }
+
     /// Returns whether the tail is not [fenced](Wal::fence) yet, so that a later opening may still
     /// find records after the last one.
     pub fn needs_fence(&self) -> bool {

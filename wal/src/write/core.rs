@@ -26,7 +26,8 @@
 //! 3. It writes every group from the failed one on into the new segment.
 //!
 //! If the pool has no segment left, the groups wait for the driver to create one. If that fails, or
-//! a rewritten group fails too, the log is *poisoned*: it accepts no more appends.
+//! a rewritten group fails too, the log is *poisoned*: it accepts no more appends. The groups
+//! stay queued, so that [`Core::resume`] can continue the rewrite later.
 //!
 //! The *pool* holds the preallocated segments, and keeps its last one, the *reserve*, for such a
 //! rewrite. The *plan* assigns each record to a group and a segment when it is appended. A *fence*
@@ -647,16 +648,35 @@ impl Core {
         // The file was removed or replaced, together with its acknowledged records. Continuing in
         // another segment would leave a gap in the log.
         let has_vanished = matches!(error, Error::Vanished { .. });
-        if has_vanished || !self.retries.try_again(&failed) {
-            self.status = Status::Poisoned(error);
-            return;
-        }
-        self.counters.rewrites += 1;
+        let is_retried = !has_vanished && self.retries.try_again(&failed);
+
         // The write that recorded the durable LSN may be among those that failed. 0 makes a marker
         // due unless a later write records it again.
         self.lsns.recorded = Lsn(0);
-        self.pending.requeue(failed);
-        self.write_error = Some(error);
+        if is_retried || !canary!("wal/poison-drops-failed-groups") {
+            self.pending.requeue(failed);
+        }
+
+        if is_retried {
+            self.counters.rewrites += 1;
+            self.write_error = Some(error);
+        } else {
+            self.status = Status::Poisoned(error);
+        }
+    }
+
+    /// Lets a poisoned log continue the rewrite that it has given up.
+    pub(crate) fn resume(&mut self) {
+        let Status::Poisoned(error) = &self.status else { return };
+        if self.is_closing {
+            return;
+        }
+        assert!(self.in_flight.is_empty(), "a log is poisoned only when all its writes have ended");
+
+        self.write_error = Some(error.duplicate());
+        self.retries = RetryBudget::default();
+        self.counters.rewrites += 1;
+        self.status = Status::Running;
     }
 
     /// Whether the next group waits for a segment to be created. Only a rewrite can cause this,
@@ -809,6 +829,11 @@ impl Core {
     /// Releases the sealed segments that have no records after `lsn`.
     pub(crate) fn trim(&mut self, lsn: Lsn) {
         self.segments.trim(lsn.min(self.lsns.durable));
+    }
+
+    /// See [`SegmentSet::take_abandoned`].
+    pub(crate) fn take_abandoned(&mut self) -> Vec<std::path::PathBuf> {
+        self.segments.take_abandoned()
     }
 
     /// See [`SegmentSet::mark_unusable`].

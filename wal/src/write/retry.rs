@@ -2,7 +2,7 @@
 //!
 //! A failed write is never repeated in place, because a later fsync can succeed without writing the
 //! data. The log's `Core` asks `try_again` after each failure. If the answer is no, the log is
-//! *poisoned*: it refuses appends until it is reopened.
+//! *poisoned*: it refuses appends until it is resumed or reopened.
 
 use crate::Lsn;
 use crate::format::group::Group;

@@ -15,6 +15,7 @@ use crate::{
 mod apply;
 mod opening;
 mod replica;
+mod resume;
 mod writers;
 
 const DIR: &str = "/store";

@@ -56,8 +56,8 @@ pub(super) struct Local {
     unsubmitted: AtomicU64,
     /// The first entry that was not durable when a write timed out, or `NOT_STALLED`.
     stalled_at: AtomicU64,
-    /// The index of the executor's last entry.
-    last_round: AtomicU64,
+    /// The index of the executor's last entry, and the generation of its round.
+    last_round: Mutex<(Index, u64)>,
     executor: OnceLock<ExecutorThread>,
     helper: Arc<Helper>,
     /// Wakes the helper. It has room for one signal, so signals coalesce.
@@ -104,7 +104,7 @@ impl Local {
             acknowledges_early: AtomicBool::new(false),
             unsubmitted: AtomicU64::new(0),
             stalled_at: AtomicU64::new(NOT_STALLED),
-            last_round: AtomicU64::new(0),
+            last_round: Mutex::new((Index(0), 0)),
             executor: OnceLock::new(),
             helper,
             wake,
@@ -135,8 +135,10 @@ impl Local {
     /// Appends the entry that a round of the executor has produced, if any. Returns whether the log
     /// must still be driven to make that entry durable or to apply it.
     fn append(&self, execution: &Arc<Execution>, round: Round) -> bool {
-        let (entries, base, waiter) = match execution.accept(round) {
-            Some(Accepted::Append { entries, base, waiter }) => (entries, base, waiter),
+        let (entries, base, generation, waiter) = match execution.accept(round) {
+            Some(Accepted::Append { entries, base, generation, waiter }) => {
+                (entries, base, generation, waiter)
+            }
             // The round has changed nothing. A replicated group would now confirm that it still
             // leads, but a local group cannot be deposed.
             Some(Accepted::Confirm(serial)) => {
@@ -153,18 +155,20 @@ impl Local {
         // With `REPLICAOF`, entries from a primary enter this log without passing the executor. A
         // round that has not seen them was computed from outdated rows. So the log must end with
         // `base`, the last committed entry that the round has read, or with the executor's own
-        // previous entry.
-        let last = self.db.log().last().0;
-        let is_current = last == base.0 || last == self.last_round.load(Ordering::Relaxed);
-        if !is_current && self.db.check_running().is_ok() && self.shared.failure().is_none() {
-            execution.refuse_append(waiter, &Refusal::Overwritten);
+        // previous entry. After a disk error the executor has forgotten that entry, but the log
+        // still commits it when it is resumed, so the entry must be of the same generation.
+        let last = Index(self.db.log().last().0);
+        if last != base && (last, generation) != *lock(&self.last_round) {
+            let stopped = self.db.check_running().and_then(|()| self.db.submit_due()).err();
+            let refusal = stopped.as_ref().map_or(Refusal::Overwritten, refusal);
+            execution.refuse_append(waiter, &refusal);
             self.drive();
             return false;
         }
 
         let mut waiter = Some(waiter);
         let register = |index: Index| {
-            self.last_round.store(index.0, Ordering::Relaxed);
+            *lock(&self.last_round) = (index, generation);
             let waiter = waiter.take().expect("it is called once");
             self.shared.register(LogId { index, term: LOCAL_TERM }, 1, waiter);
         };
@@ -296,6 +300,17 @@ impl Local {
         waited
     }
 
+    pub(super) fn resume(&self) -> Result<()> {
+        // An error that stopped the store meanwhile must not be cleared with the earlier one.
+        let resumed = self.db.resume().and_then(|()| {
+            self.shared.set_failure(None);
+            self.db.check_running()
+        });
+        // This thread may have consumed a completion event that was meant for the event loop.
+        self.wake_helper();
+        resumed.inspect_err(|error| self.shared.set_failure(Some(error)))
+    }
+
     pub(super) fn report_timeout(&self) {
         self.stalled_at.store(self.db.durable().0 + 1, Ordering::Relaxed);
     }
@@ -390,9 +405,15 @@ fn refusal(error: &Error) -> Refusal {
              readable data first, then see `{} repair`",
             strandline_disk::admin_program()
         )),
-        error => Refusal::Storage(format!(
-            "writes are refused, reads are served: {error}; nothing was written; restart when the \
-             disk is repaired"
-        )),
+        // The advice of this error is for a program that has opened the log itself.
+        Error::Wal(strandline_wal::Error::Poisoned { reason }) => disk_failure(reason),
+        error => disk_failure(&error.to_string()),
     }
+}
+
+fn disk_failure(reason: &str) -> Refusal {
+    Refusal::Storage(format!(
+        "writes are refused, reads are served: {reason}; nothing was written; writes resume when \
+         the disk works again"
+    ))
 }

@@ -418,8 +418,28 @@ impl GroupHandle {
     }
 
     /// The storage error that has stopped writes on this node, if any.
-    pub fn failure(&self) -> Option<&str> {
+    pub fn failure(&self) -> Option<String> {
         self.inner.shared.failure()
+    }
+
+    /// Whether a disk error has stopped a local group, so that [`resume`](Self::resume) may help. It
+    /// cannot if an entry could not be applied. A replicated group is reopened instead.
+    pub fn can_resume(&self) -> bool {
+        let db = self.engine();
+        self.local().is_some_and(|local| !local.is_closed())
+            && (self.failure().is_some() || db.has_failed_write())
+            && db.check_running().is_ok()
+    }
+
+    /// Lets a local group take writes again after a disk error, and clears its
+    /// [`failure`](Self::failure). The writes whose outcome was unknown take effect first. The call
+    /// waits for the disk, and has no effect on a replicated group.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Engine::resume`]. The error becomes the group's failure, and reads continue.
+    pub fn resume(&self) -> strandline_engine::Result<()> {
+        self.local().map_or(Ok(()), Local::resume)
     }
 
     /// The storage engine, for reads and statistics. Reads through it may be stale.

@@ -36,6 +36,7 @@ use strandline_replication::{
 
 use super::histories::Comparisons;
 use super::{Inner, Node};
+use crate::backoff::Backoff;
 use crate::platform::channel::{self, RecvTimeoutError};
 use crate::platform::clock::Instant;
 use crate::platform::disk;
@@ -45,10 +46,6 @@ use crate::{Error, GroupHandle, GroupOptions, Result};
 
 /// How often the replicas are compared with the map.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(25);
-
-/// The pause before a failed replica is reopened. It doubles while the replica keeps failing.
-const REOPEN_PAUSE_MIN: Duration = Duration::from_secs(5);
-const REOPEN_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The pause before a failed deletion is tried again. It doubles with each failure.
 const SWEEP_PAUSE_MIN: Duration = Duration::from_millis(250);
@@ -131,29 +128,11 @@ struct Host {
 struct HostedReplica {
     /// Present while the replica is open.
     on_change: Option<OnChange>,
-    /// When the replica was last opened, or failed to open.
-    attempted: Option<Instant>,
-    /// When the replica is to be reopened, if it has failed.
-    reopen_at: Option<Instant>,
-    pause: Duration,
+    /// Decides when the replica is reopened, if it has failed.
+    backoff: Backoff,
 }
 
 impl HostedReplica {
-    /// Notes that the replica has failed, and returns whether its pause is over.
-    ///
-    /// The first pause is 5 s, and each further failure doubles it, up to 60 s. It starts at 5 s
-    /// again if the replica has run for more than 60 s since it was last opened.
-    fn is_due(&mut self) -> bool {
-        if self.reopen_at.is_none() {
-            let has_run = self.attempted.is_some_and(|at| at.elapsed() > REOPEN_PAUSE_MAX);
-            let pause = if has_run { Duration::ZERO } else { 2 * self.pause };
-            self.pause = pause.clamp(REOPEN_PAUSE_MIN, REOPEN_PAUSE_MAX);
-        }
-        let now = Instant::now();
-        self.reopen_at.get_or_insert(now + self.pause);
-        self.reopen_at.take_if(|at| *at <= now).is_some()
-    }
-
     fn close(&mut self, node: &Node, id: GroupId) {
         let Some(mut on_change) = self.on_change.take() else { return };
         // Tell the application first, so that it sends no requests to a closed replica.
@@ -235,8 +214,8 @@ impl Host {
             // The replica is running, or would only panic again.
             Some(status) if !status.has_stopped || status.has_panicked => return Ok(()),
             // The first attempt needs no pause.
-            None if replica.attempted.is_none() => {}
-            _ if !replica.is_due() => return Ok(()),
+            None if !replica.backoff.has_attempted() => {}
+            _ if !replica.backoff.is_due() => return Ok(()),
             // The replica has stopped and its files have vanished. The volume may only be
             // unmounted, and opening now would create an empty replica as if the disk were new.
             Some(_) if matches!(stored_id(node, id), Ok(None)) => {
@@ -255,7 +234,7 @@ impl Host {
         let mut options = self.options.clone();
         options.db.group = id;
         // Record the attempt first, so that a failure is followed by a pause.
-        replica.attempted = Some(Instant::now());
+        replica.backoff.note_attempt();
         on_change(Some(&node.open_group(&options, machine)?));
         replica.on_change = Some(on_change);
         tracing::info!(group = id.0, "opened a replica");

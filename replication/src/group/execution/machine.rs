@@ -8,7 +8,7 @@
 //! 3. `published` once one or more entries are visible to readers, which delivers the replies.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use strandline_engine::{
     Changes, Engine, Entry, EntryKind, Error, GrowthCheck, Index, KeyspaceId, Result, StateMachine,
@@ -16,7 +16,7 @@ use strandline_engine::{
 };
 
 use super::round;
-use crate::group::proposals::{Matcher, Registry};
+use crate::group::proposals::{Matcher, Registry, lock};
 use crate::group::waiting::{Delay, Delays, Position};
 use crate::group::{Execution, Executor, GroupTime, LogId, READING_ROUND, ROUND, Waiter};
 
@@ -122,7 +122,9 @@ pub struct Shared {
     published: AtomicU64,
     pub(in crate::group) delays: Delays,
     is_executor_stuck: AtomicBool,
-    failure: OnceLock<String>,
+    failure: Mutex<Option<String>>,
+    /// Whether `failure` is set, which saves every request a lock.
+    has_failed: AtomicBool,
     hook: OnceLock<Hook>,
 }
 
@@ -182,11 +184,27 @@ impl Shared {
     }
 
     /// The error that stopped the engine, if any.
-    pub fn failure(&self) -> Option<&str> {
-        self.failure.get().map(String::as_str)
+    pub fn failure(&self) -> Option<String> {
+        self.has_failed.load(Ordering::Acquire).then(|| lock(&self.failure).clone())?
     }
 
-    /// Sets a function that is called when entries become visible, and once with the error if the
+    /// Replaces the failure with the outcome of an attempt to [resume](Engine::resume) the engine.
+    pub fn set_failure(&self, error: Option<&Error>) {
+        let mut failure = lock(&self.failure);
+        *failure = error.map(Error::to_string);
+        self.has_failed.store(failure.is_some(), Ordering::Release);
+    }
+
+    /// Records `error` unless there is a failure already, and returns whether it did.
+    fn note_failure(&self, error: &Error) -> bool {
+        let mut failure = lock(&self.failure);
+        let is_first = failure.is_none();
+        failure.get_or_insert_with(|| error.to_string());
+        self.has_failed.store(true, Ordering::Release);
+        is_first
+    }
+
+    /// Sets a function that is called when entries become visible, and with the error when the
     /// engine stops. Only the first hook takes effect.
     pub fn set_hook(&self, hook: impl Fn(Option<&Error>) + Send + Sync + 'static) {
         let _ = self.hook.set(Box::new(hook));
@@ -299,7 +317,7 @@ impl StateMachine for GroupMachine {
             execution.end_install();
         }
         let is_failure = !matches!(error, Error::Closed);
-        let is_first = is_failure && self.shared.failure.set(error.to_string()).is_ok();
+        let is_first = is_failure && self.shared.note_failure(error);
         if let Some(hook) = self.shared.hook.get()
             && is_first
         {

@@ -391,6 +391,8 @@ pub enum Accepted {
         entries: Vec<Vec<u8>>,
         /// The index of the committed state that the round has read.
         base: Index,
+        /// Rounds with the same generation have read the changes of the earlier ones among them.
+        generation: u64,
         /// Releases the replies of the round.
         waiter: Waiter,
     },
@@ -1182,7 +1184,7 @@ impl Execution {
         }
         let tag = Tag { sequence: serial, ..Tag::default() };
         let waiter = Waiter { tag, format: 0, replies: Vec::new(), sink: self.clone() };
-        Some(Accepted::Append { entries, base, waiter })
+        Some(Accepted::Append { entries, base, generation, waiter })
     }
 
     /// Takes the result of the confirmation that [`Accepted::Confirm`] asked for.

@@ -480,7 +480,8 @@ impl RedisExecutor {
             self.meter = memory.map(|memory| Arc::new(Meter::new(memory.clone())));
         }
 
-        // On a replica, the rounds of its primary change the state.
+        // On a replica, the rounds of its primary change the state. So do the rounds that a disk
+        // error has held up, and those may have added elements for which clients wait.
         let is_current = |ended: &Counters| {
             ended.round >= installed.round && ended.restores == installed.restores
         };
@@ -488,6 +489,7 @@ impl RedisExecutor {
             let Draft { shared, is_disk_full, .. } = &self.draft;
             self.draft = Draft::new(shared.clone(), installed.clone(), *is_disk_full);
             self.watches = Watches::default();
+            self.blocked.touch_all();
             self.ended = Some(installed);
         }
 

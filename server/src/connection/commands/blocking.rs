@@ -155,6 +155,12 @@ pub(in crate::connection) async fn await_delivery(
         {
             connection.close().await;
         }
+        // A stopped store accepts the command again, so this check follows the wait, or the
+        // connection would spin. A store that resumes still delivers every reply.
+        let group = connection.state.route.store().group();
+        if group.failure().is_some() && !group.can_resume() {
+            end = end.or(Some(End::Lost));
+        }
     }
     let is_settled = wait.is_served() || withdraw_in_time(connection, &wait).await;
     connection.client.activity().waiter = None;
@@ -300,7 +306,6 @@ fn reason_to_withdraw(connection: &Connection, wait: &Wait, term: u64) -> Option
     let is_lost = store.term() > term
         || connection.state.lane.peer.is_some_and(is_suspected)
         || store.group().is_closed()
-        || store.group().failure().is_some()
         || store.redis().restores.load(Ordering::Acquire) != wait.restores
         || connection.state.route.needs_leader() && !store.is_leader();
     is_lost.then_some(End::Lost)
@@ -344,6 +349,8 @@ async fn settle_later(group: GroupHandle, wait: Wait, abandoned: Abandoned) {
     let withdrawn = async {
         while group.propose(&request).outcome().await.is_err()
             || group.confirm_read().await.is_err()
+            // The pop may be among the writes that take effect when the store resumes.
+            || group.failure().is_some()
         {
             sleep(CHECK_INTERVAL).await;
         }

@@ -427,8 +427,9 @@ impl Event {
                  keys helps too. No restart is needed."
             }
             Event::StorageFailed { node: 0, .. } => {
-                "Check the log and the disk. Copy the data out before you restart the server, \
-                 because it may not open again."
+                "Check the log and the disk. Writes resume within a minute once the disk works. If \
+                 they do not, copy the data out before you restart the server, because it may not \
+                 open again."
             }
             Event::StorageFailed { .. } => "Check the node's log and disk, then restart it.",
             Event::SnapshotFailing { .. } => {

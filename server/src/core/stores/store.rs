@@ -330,6 +330,18 @@ impl Store {
         self.group.propose(&release_request(0)).outcome().await.is_ok()
     }
 
+    /// Tries to continue after a disk error has stopped a standalone store. It waits for the disk.
+    pub(crate) fn resume(&self) {
+        if let Err(error) = self.group.resume() {
+            return tracing::warn!(%error, "the store cannot resume yet; reads continue");
+        }
+        tracing::info!("the disk works again: accepting writes");
+
+        // The writes that were held up may have added elements for which clients wait. The executor
+        // looks for those in its next round.
+        drop(self.group.propose(&release_request(0)));
+    }
+
     /// Proposes requests of housekeeping without waiting for them. Returns `None` unless this node
     /// leads and [may clean up](Self::may_clean_up).
     pub(crate) fn propose_housekeeping<'a>(

@@ -368,7 +368,7 @@ impl ReplicaReport {
             stored_bytes: engine.stored_bytes() + log.live_bytes,
             is_disk_full: log.space == Space::Full,
             is_executor_stalled: store.look_at_executor().is_some_and(|seen| seen.is_stalled()),
-            failure: store.group().failure().map(str::to_owned),
+            failure: store.group().failure(),
             corruption,
             repairs: u64::from(store.engine().rebuilt().is_some()) + engine.scrub_repairs,
             engine: EngineReport::of(store, &engine),

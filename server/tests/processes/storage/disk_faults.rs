@@ -11,13 +11,13 @@ use strandline_disk::{
 };
 use strandline_engine::EngineOptions;
 use strandline_server::replicaof::store::StandaloneStore;
-use strandline_server::runtime::start::{RunningServer, start_with};
-use strandline_wal::Result;
+use strandline_server::runtime::start::{RunningServer, start, start_with};
+use strandline_wal::{Result, Space};
 
 use crate::common::client::{Client, encode};
 use crate::common::directory::Directory;
 use crate::common::in_process::{config, connect};
-use crate::common::process::await_answer;
+use crate::common::process::{assert_has, await_answer, await_true, copy_directory};
 
 fn node(disk: Arc<dyn Disk>, settings: &[(&str, &str)]) -> RunningServer {
     node_with(disk, EngineOptions::default(), settings)
@@ -33,7 +33,7 @@ fn node_with(
     start_with(config, |dir: &Path| Ok(StandaloneStore::open_on(disk, dir, options)?)).unwrap()
 }
 
-/// A disk whose durable writes block while `stalled` is true.
+/// A disk on which the writes of the log block while `stalled` is true.
 #[derive(Debug)]
 struct StallingDisk {
     inner: Arc<SimulatedDisk>,
@@ -97,11 +97,11 @@ impl Disk for StallingDisk {
         self.inner.lock(path)
     }
     fn write_queue(&self) -> Result<Box<dyn WriteQueue>> {
-        let inner = self.inner.write_queue()?;
-        Ok(Box::new(StallingQueue { inner, stalled: self.stalled.clone() }))
+        self.inner.write_queue()
     }
     fn event_queue(&self) -> Result<Box<dyn WriteQueue>> {
-        Ok(Box::new(WriterThreads::new(self.write_queue()?, 2, Path::new("/"))?))
+        let queue = StallingQueue { inner: self.write_queue()?, stalled: self.stalled.clone() };
+        Ok(Box::new(WriterThreads::new(Box::new(queue), 2, Path::new("/"))?))
     }
     fn profile(&self) -> Profile {
         self.inner.profile()
@@ -128,6 +128,154 @@ fn a_failed_log_answers_everything_and_serves_reads() {
     assert_eq!(client.ask("ping"), "PONG");
     // The node reports that it could not make everything durable.
     assert!(node.finish().is_err());
+}
+
+/// Makes every write and sync fail, until the test clears the faults.
+fn begin_outage(disk: &SimulatedDisk) {
+    disk.fail_writes_from(0, u64::MAX);
+}
+
+/// Tries to resume the store at once, instead of waiting until the server does.
+fn resume(node: &RunningServer) -> bool {
+    node.server().main_store().unwrap().group().resume().is_ok()
+}
+
+/// Regression: both servers refused writes until they were restarted.
+#[test]
+#[ignore = "slow"]
+fn a_primary_and_its_replica_resume_after_a_disk_error_and_keep_their_clients() {
+    let disks = [1, 2].map(SimulatedDisk::new);
+    let [primary, replica] = disks.clone().map(|disk| node(disk, &[]));
+    let [mut client, mut waits, mut listens] = [(); 3].map(|()| connect(&primary));
+    let mut reader = connect(&replica);
+    client.run(&["set a 1"]);
+    reader.run(&[&format!("replicaof 127.0.0.1 {}", primary.addresses()[0].port())]);
+    reader.await_answer("get a", "1");
+    listens.run(&["subscribe news"]);
+    waits.send("blpop jobs 0");
+    client.await_word("info clients", "blocked_clients:1");
+
+    begin_outage(&disks[1]);
+    client.run(&["set a 2"]);
+    await_event(&replica, "group 1 has stopped on this server");
+    begin_outage(&disks[0]);
+    client.check(&[("set a 3", "-UNKNOWN"), ("get a", "2")]);
+    assert_has(client.ask("set a 4"), "writes resume when the disk works again");
+    await_event(&primary, "group 1 has stopped on this server");
+
+    for disk in &disks {
+        disk.clear_faults();
+    }
+    client.await_answer("rpush jobs one", "1");
+    assert_has(waits.reply(), "one");
+    client.check(&[("get a", "3"), ("publish news back", "1")]);
+    assert_has(listens.reply(), "back");
+    reader.await_answer("get a", "3");
+    for node in [replica, primary] {
+        await_event(&node, "group 1 runs again on this server");
+        node.finish().unwrap();
+    }
+}
+
+#[test]
+fn writes_that_are_only_in_memory_survive_a_disk_error() {
+    for is_stopped_at_once in [false, true] {
+        let disk = SimulatedDisk::new(1);
+        let first = node(disk.clone(), &[("durability", "memory")]);
+        let mut client = connect(&first);
+        client.run(&["set a 1"]);
+        begin_outage(&disk);
+        let mut acknowledged = 0;
+        while !client.ask("incr count").starts_with('-') {
+            acknowledged += 1;
+        }
+        assert!(!resume(&first));
+        assert!(client.ask("incrby other 0").starts_with("-MISCONF"));
+
+        disk.clear_faults();
+        assert!(is_stopped_at_once || resume(&first));
+        first.finish().unwrap();
+        disk.power_cut();
+        let second = node(disk, &[]);
+        let count: u32 = connect(&second).ask("incrby count 0").parse().unwrap();
+        assert!(count == acknowledged || count == acknowledged + 1, "{count}, {acknowledged}");
+        second.finish().unwrap();
+    }
+}
+
+/// The executor has forgotten a write that was answered with `UNKNOWN`, but the log commits it.
+#[test]
+fn later_requests_see_a_write_that_takes_effect_when_the_store_resumes() {
+    let disk = StallingDisk::new(1);
+    let node = node(disk.clone(), &[]);
+    let [mut client, mut watches] = [(); 2].map(|()| connect(&node));
+    client.run(&["set a 1"]);
+    begin_outage(&disk.inner);
+    client.check(&[("incr a", "-UNKNOWN")]);
+    watches.check(&[("watch a", "OK"), ("get a", "1")]);
+
+    disk.set_stalled(true);
+    disk.inner.clear_faults();
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert!(resume(&node)));
+        let store = node.server().main_store().unwrap();
+        await_true("the log runs", || store.engine().log().stats().space == Space::Normal);
+        let mut other = connect(&node);
+        other.send("incr a");
+        client.await_word("info commandstats", "incr:calls=2,");
+        disk.set_stalled(false);
+        assert_eq!(other.reply(), "3");
+    });
+
+    watches.transact(&["set a 0"]);
+    assert_eq!(client.ask("get a"), "3");
+    node.finish().unwrap();
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_blocked_client_gets_an_element_that_arrives_when_the_store_resumes() {
+    let disk = SimulatedDisk::new(1);
+    let node = node(disk.clone(), &[]);
+    let [mut client, mut early, mut late] = [(); 3].map(|()| connect(&node));
+    client.run(&["set a 1"]);
+    early.send("blpop jobs 0");
+    client.await_word("info clients", "blocked_clients:1");
+
+    begin_outage(&disk);
+    client.check(&[("rpush jobs one two", "-UNKNOWN")]);
+    late.send("blpop jobs 0");
+    client.await_word("info clients", "blocked_clients:2");
+
+    disk.clear_faults();
+    assert_has(early.reply(), "one");
+    assert_has(late.reply(), "two");
+    node.finish().unwrap();
+}
+
+/// The process has the only copy, so it must neither start over nor write into another directory.
+#[test]
+#[ignore = "slow"]
+fn a_store_stays_stopped_and_readable_until_its_own_directory_is_back() {
+    let dir = Directory::new();
+    let node = start(config(&dir.0, &[])).unwrap();
+    let mut client = connect(&node);
+    client.run(&["set a 1"]);
+    let groups = dir.0.join("groups");
+    let moved = dir.sibling("moved");
+
+    std::fs::rename(&groups, &moved).unwrap();
+    client.await_word("set b 1", "MISCONF");
+    assert!(!resume(&node) && !groups.exists());
+    copy_directory(&moved, &groups);
+    assert!(!resume(&node));
+    client.await_word("status", "put the data directory back");
+    assert_eq!(client.ask("get a"), "1");
+
+    std::fs::remove_dir_all(&groups).unwrap();
+    std::fs::rename(&moved, &groups).unwrap();
+    client.await_answer("set b 2", "OK");
+    node.finish().unwrap();
 }
 
 #[test]

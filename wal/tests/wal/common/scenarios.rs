@@ -8,6 +8,8 @@
 //! `true`, it also writes the marker and the watermark of an idle log. On a *stepped* disk, a write
 //! stays in flight until the test completes it or waits for it.
 
+use std::mem::ManuallyDrop;
+
 use strandline_wal::{Follower, WATERMARK_FILE};
 
 use super::model::Family;
@@ -210,4 +212,55 @@ pub(crate) fn repair_with_windows_rules(seed: u64) {
         drop(wal);
         assert!(disk.files().iter().all(|file| !file.path.to_string_lossy().contains(".replace")));
     });
+}
+
+/// Lets the disk fail for a while, several times, and resumes the log after each outage. The disk
+/// may fail again or lose its power meanwhile. Returns how often the log was poisoned.
+pub(crate) fn resume_after_outages(seed: u64, family: Family) -> u32 {
+    const DATA: Series = Series(|lsn| numbered(lsn, 900 + 2000 * (lsn % 4) as usize));
+    let (disk, options) = family.set_up(seed, small());
+    let mut random = Random::new(seed);
+    disk.set_survival(Survival::draw(&mut random));
+    // Closing a log whose assertion has failed would panic again, and abort the process.
+    let wal = ManuallyDrop::new(open(&disk, options.clone()));
+    let mut poisonings = 0;
+
+    while poisonings < 5 && !disk.is_down() {
+        let soon = disk.operations() + random.index(40) as u64;
+        disk.fail_writes_from(soon, [2, 3, 4, 7, 1000][random.index(5)]);
+        for _ in 0..20 {
+            let _ = DATA.append(&wal, 1 + random.index(4)).and_then(|_| wal.pump());
+            if random.index(3) == 0 {
+                let _ = wal.sync();
+                wal.trim(Lsn(wal.durable().0.saturating_sub(20)));
+                let _ = wal.prepare(random.index(2) == 0);
+            }
+        }
+        poisonings += u32::from(wal.stats().space == Space::Poisoned);
+
+        for _ in 0..random.index(4) {
+            let soon = disk.operations() + random.index(25) as u64;
+            disk.fail_writes_from(soon, 1 + random.index(4) as u64);
+            if random.index(10) == 0 {
+                disk.fail_at(soon + random.index(10) as u64, Fault::PowerCut);
+            }
+            let _ = wal.resume();
+        }
+        if !disk.is_down() {
+            disk.clear_faults();
+            wal.resume().unwrap();
+            assert_eq!(wal.durable(), wal.last(), "an accepted record is missing");
+            DATA.assert_intact(&wal, wal.first().0);
+        }
+    }
+
+    let first = wal.first();
+    let durable = wal.durable();
+    reboot(&disk);
+    disk.clear_faults();
+    drop(ManuallyDrop::into_inner(wal));
+    let wal = open(&disk, options);
+    assert!(wal.first() <= first && wal.last() >= durable, "a durable record is missing");
+    DATA.assert_intact(&wal, first.0);
+    poisonings
 }

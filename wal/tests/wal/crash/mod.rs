@@ -6,4 +6,5 @@ mod failed_write_persisted;
 mod failing_sync;
 mod recovery_cost;
 mod regressions;
+mod resume;
 mod simulation;

@@ -64,5 +64,6 @@ fn assert_stops(disk: &RealDisk, dir: &Path, events: bool, accident: fn(&Path)) 
     };
     assert!(matches!(error, Error::Poisoned { .. }), "{error}");
     assert!(error.to_string().contains("removed, renamed or replaced"), "{error}");
+    assert!(matches!(wal.resume(), Err(Error::Vanished { .. })));
     assert!(matches!(commit(), Err(Error::Poisoned { .. })), "the log stays stopped");
 }
