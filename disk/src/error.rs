@@ -26,7 +26,7 @@ pub fn admin_program() -> &'static str {
 }
 
 /// Returns the remedy for data that is corrupt or unreadable.
-fn repair_advice() -> String {
+pub fn repair_advice() -> String {
     let program = admin_program();
     let guide = if program == STORE_ADMIN { " (see docs/library/operating.md)" } else { "" };
     format!(

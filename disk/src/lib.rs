@@ -88,7 +88,7 @@ pub use buffer::Buffer;
 pub use durable_writes::{write_all, write_now};
 pub use error::{Error, Result};
 #[doc(hidden)]
-pub use error::{STORE_ADMIN, admin_program, set_admin_program};
+pub use error::{STORE_ADMIN, admin_program, repair_advice, set_admin_program};
 pub use parallel::parallel_map;
 pub use platform::is_portable;
 pub use read::{ReadRequest, addressable_len, read_together, twice};

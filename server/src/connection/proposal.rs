@@ -518,7 +518,10 @@ impl Connection {
             match (self.batch.first_role(), failure) {
                 (Role::Read, _) if can_read => self.read_first().await,
                 (Role::MaybePublished, _) => self.fail_as_unknown(),
-                (_, Failure::Refused(refusal)) => self.fail_first(&Miss::from(refusal).text),
+                (_, Failure::Refused(refusal)) => {
+                    let text = self.server.fit_advice(Miss::from(refusal).text);
+                    self.fail_first(&text);
+                }
                 (Role::Read | Role::Watch { .. }, Failure::Unknown) => self.fail_first(UNCONFIRMED),
                 (_, Failure::Unknown) => self.fail_as_unknown(),
             }

@@ -672,9 +672,20 @@ impl Core {
             Failure::Refused(error) => error,
             Failure::Store(error) => {
                 self.role.report_read_failure(&error);
-                CommandError::Other(format!("ERR the store cannot be read: {error}").into())
+                let text = self.fit_advice(format!("ERR the store cannot be read: {error}"));
+                CommandError::Other(text.into())
             }
         }
+    }
+
+    /// Replaces the advice to run `repair` in the text of a storage error, if other nodes have
+    /// copies of this node's groups. It then repairs itself, and that command would do nothing.
+    pub(crate) fn fit_advice(&self, text: String) -> String {
+        let advice = strandline_disk::repair_advice();
+        if !text.contains(&advice) || self.stores().iter().any(|store| store.voters() == 1) {
+            return text;
+        }
+        text.replace(&advice, "wait until the node has repaired its copy from the other nodes")
     }
 
     /// Returns the round trip to each node that this one hears.

@@ -319,10 +319,12 @@ impl NodeReport {
 
         for store in monitor.core.stores() {
             let load = store.load();
+            let replica = ReplicaReport::of(&store);
             report.replicas.push(ReplicaReport {
+                corruption: replica.corruption.map(|text| monitor.core.fit_advice(text)),
                 load: LoadReport::of(&load),
                 prefixes: PrefixUsage::of_replica(&store, samples.get(&store.id()), &load),
-                ..ReplicaReport::of(&store)
+                ..replica
             });
         }
         BlockReport::note_changes(&mut report.replicas, &mut monitor.observed().rules);

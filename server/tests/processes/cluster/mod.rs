@@ -1,6 +1,7 @@
 //! Clusters of real processes on loopback, including leader failures under load.
 
 mod backups;
+mod corruption;
 mod fencing;
 mod formation;
 mod joining;
