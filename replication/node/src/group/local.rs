@@ -304,7 +304,7 @@ impl Local {
         // An error that stopped the store meanwhile must not be cleared with the earlier one.
         let resumed = self.db.resume().and_then(|()| {
             self.shared.set_failure(None);
-            self.db.check_running()
+            self.db.check_running().and_then(|()| self.db.submit_due())
         });
         // This thread may have consumed a completion event that was meant for the event loop.
         self.wake_helper();

@@ -221,7 +221,12 @@ impl Store {
     /// Waits until the entries that flushed or swapped a database are visible. The directory shows
     /// their effect a moment earlier, which would expose half of a transaction.
     pub fn wait_for_moves(&self) {
-        while self.redis.directory.is_ahead() && self.group.failure().is_none() {
+        // A store that is resuming applies entries while its failure is still set.
+        let is_resuming = || {
+            self.group.can_resume()
+                && self.engine().log().stats().space != strandline_wal::Space::Poisoned
+        };
+        while self.redis.directory.is_ahead() && (self.group.failure().is_none() || is_resuming()) {
             thread::yield_now();
         }
     }
