@@ -16,7 +16,7 @@ use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{AtFlags, FallocateFlags, IFlags, Mode, OFlags, StatxFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
-use super::{DirectAlignment, Location};
+use super::{DirectAlignment, Location, Quota};
 use crate::SyncMethod;
 
 /// Returns the sync method for a disk on which no method can be tried or none gains anything.
@@ -70,6 +70,54 @@ fn sync_file_range(file: &File, range: Range<u64>, flags: libc::c_uint) -> io::R
 /// Reserves the first `len` bytes of a file.
 pub(crate) fn fallocate(file: &File, len: u64) -> io::Result<()> {
     Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len)?)
+}
+
+/// Returns the quotas of this process's user and group on the file system of `dir`. The quota of a
+/// project needs no call, because `statvfs` reports it as the size of the volume.
+pub(crate) fn quotas(dir: &Path) -> Vec<Quota> {
+    // The usual filters of system calls forbid this one, and may kill the process that tries it.
+    let is_unfiltered = fs::read_to_string("/proc/self/status")
+        .is_ok_and(|status| status.lines().any(|line| line == "Seccomp:\t0"));
+    let Some(dir) = is_unfiltered.then(|| File::open(dir).ok()).flatten() else {
+        return Vec::new();
+    };
+
+    let user = ("user", 0, rustix::process::geteuid().as_raw());
+    let group = ("group", 1, rustix::process::getegid().as_raw());
+    let mut quotas = Vec::new();
+    for (owner, kind, id) in [user, group] {
+        quotas.extend(get_quota(&dir, kind, id).into_iter().flat_map(|raw| quotas_in(owner, raw)));
+    }
+    quotas
+}
+
+/// Returns the kernel's `struct if_dqblk` for `USRQUOTA` (0) or `GRPQUOTA` (1). It needs Linux 5.14.
+#[allow(unsafe_code, reason = "rustix does not offer this system call")]
+fn get_quota(dir: &File, kind: u32, id: u32) -> Option<[u64; 9]> {
+    /// `libc` lacks these for some targets. The call has another number only on MIPS, where this
+    /// one is invalid.
+    const SYS_QUOTACTL_FD: libc::c_long = 443;
+    const Q_GETQUOTA: u32 = 0x80_0007;
+
+    let command = (Q_GETQUOTA << 8) | kind;
+    let mut raw = [0_u64; 9];
+
+    // SAFETY: The call writes one `struct if_dqblk`, which has the size and the alignment of `raw`.
+    let result =
+        unsafe { libc::syscall(SYS_QUOTACTL_FD, dir.as_raw_fd(), command, id, raw.as_mut_ptr()) };
+    (result == 0).then_some(raw)
+}
+
+/// Decodes a `struct if_dqblk`. Its limits on space are in KiB, and 0 means that there is none.
+fn quotas_in(owner: &'static str, raw: [u64; 9]) -> impl Iterator<Item = Quota> {
+    let [hard_kib, soft_kib, bytes, hard_files, soft_files, files, ..] = raw;
+    let quota = |unit, used, limits: [u64; 2]| {
+        let max = limits.into_iter().filter(|limit| *limit > 0).min()?;
+        Some(Quota { owner, unit, used, max })
+    };
+
+    let space = quota("bytes", bytes, [hard_kib, soft_kib].map(|kib| kib.saturating_mul(1024)));
+    space.into_iter().chain(quota("files", files, [hard_files, soft_files]))
 }
 
 /// Makes `options` open files with `O_DIRECT`.
@@ -196,6 +244,14 @@ mod tests {
     use super::*;
     use crate::OpenMode;
     use crate::real::file::{Access, RealFile};
+
+    #[test]
+    fn a_quota_has_the_lower_of_its_limits() {
+        let found: Vec<_> = quotas_in("user", [8, 4, 100, 9, 0, 7, 0, 0, 0]).collect();
+        let found: Vec<_> = found.iter().map(|one| (one.unit, one.used, one.max)).collect();
+        assert_eq!(found, [("bytes", 100, 4096), ("files", 7, 9)]);
+        assert_eq!(quotas_in("user", [0, 0, 100, 0, 0, 7, 0, 0, 0]).count(), 0);
+    }
 
     #[test]
     fn log_files_on_btrfs_disable_copy_on_write() {

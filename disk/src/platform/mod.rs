@@ -46,6 +46,36 @@ pub(crate) struct Identity {
     created: Option<SystemTime>,
 }
 
+/// The limits, other than free space, that can keep this process from writing in a directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Limits {
+    /// The inodes of the file system, or 0 if it has no fixed number, as on btrfs.
+    pub inodes: u64,
+    /// The part of them that an unprivileged process can still use.
+    pub inodes_available: u64,
+    /// Whether the mount is read-only.
+    pub is_read_only: bool,
+    /// Whether the process may not create files there, for that or another reason.
+    pub is_denied: bool,
+    /// The length that no file of this process may exceed, in bytes.
+    pub file_len_max: Option<u64>,
+    /// The quotas of the process's user and group, as far as the system tells them.
+    pub quotas: Vec<Quota>,
+}
+
+/// One limit of a disk quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Quota {
+    /// `user` or `group`.
+    pub owner: &'static str,
+    /// `bytes` or `files`.
+    pub unit: &'static str,
+    /// The amount in use.
+    pub used: u64,
+    /// The lower of the soft and the hard limit.
+    pub max: u64,
+}
+
 /// Returns the number of the file system that holds `path`.
 pub fn device_of(path: &Path) -> io::Result<u64> {
     Ok(identity_at(path)?.device)
@@ -98,6 +128,7 @@ forward! {
     fn file_system_magic(dir: &Path) -> Option<u64>;
     fn device_directory(dir: &Path) -> Option<PathBuf>;
     fn locate(path: &Path) -> Option<Location>;
+    fn quotas(dir: &Path) -> Vec<Quota>;
     fn advise_huge_pages(memory: &MmapMut);
     fn disable_read_ahead(file: &File);
     fn prefetch(file: &File, offset: u64, len: u64);

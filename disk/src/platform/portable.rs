@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use memmap2::MmapMut;
 use rustix::fd::{AsFd, BorrowedFd};
 
-use super::{DirectAlignment, Location, Socket, fsync, socket_pair};
+use super::{DirectAlignment, Location, Quota, Socket, fsync, socket_pair};
 use crate::SyncMethod;
 
 /// Returns the sync method for a disk on which no method can be tried.
@@ -22,6 +22,11 @@ pub(crate) fn fallback_sync_method() -> SyncMethod {
 /// Syncs all metadata too, because not every system has a durable `fdatasync`.
 pub(crate) fn fdatasync(file: &File) -> io::Result<()> {
     fsync(file)
+}
+
+/// Finds no quotas.
+pub(crate) fn quotas(_: &Path) -> Vec<Quota> {
+    Vec::new()
 }
 
 /// Reports that blocks cannot be reserved. The caller then only sets the length.

@@ -6,11 +6,11 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::FlockOperation;
+use rustix::fs::{Access, FlockOperation, StatVfsMountFlags};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
-use super::Identity;
+use super::{Identity, Limits};
 use crate::Volume;
 
 pub(super) use std::os::unix::net::UnixStream as Socket;
@@ -146,6 +146,21 @@ pub fn volume(dir: &Path) -> io::Result<Volume> {
     let stats = rustix::fs::statvfs(dir)?;
     let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
     Ok(Volume { total: bytes(stats.f_blocks), available: bytes(stats.f_bavail) })
+}
+
+/// Returns the other limits on writing in `dir`. Reading a quota can wait for the disk.
+pub fn limits(dir: &Path) -> io::Result<Limits> {
+    let stats = rustix::fs::statvfs(dir)?;
+    let access = rustix::fs::access(dir, Access::WRITE_OK | Access::EXEC_OK);
+
+    Ok(Limits {
+        inodes: stats.f_files,
+        inodes_available: stats.f_favail,
+        is_read_only: stats.f_flag.contains(StatVfsMountFlags::RDONLY),
+        is_denied: matches!(access, Err(Errno::ACCESS | Errno::PERM | Errno::ROFS)),
+        file_len_max: getrlimit(Resource::Fsize).current,
+        quotas: super::quotas(dir),
+    })
 }
 
 /// Returns how many files this process may have open.

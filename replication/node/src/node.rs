@@ -334,6 +334,11 @@ impl Node {
         self.inner.network.peers.mismatches()
     }
 
+    /// The number of valid UDP datagrams that have arrived from peers since the start.
+    pub fn datagrams_received(&self) -> u64 {
+        self.inner.network.peers.datagram_stats().received
+    }
+
     /// The earliest expiry among the certificates of the node's chain and of its authorities, or
     /// `None` without TLS.
     pub fn certificate_expiry(&self) -> Option<std::time::SystemTime> {

@@ -53,6 +53,9 @@ tests:
       - {series: 'strandline_spread_stalled{job="strandline", instance="a"}', values: 1x40}
       - {series: 'strandline_disk_full{job="strandline", instance="a", group="1"}', values: 1x40}
       - {series: 'strandline_storage_failed{job="strandline", instance="a", group="1"}', values: 1x40}
+      - {series: 'strandline_snapshot_failing{job="strandline", instance="a", group="1"}', values: 1x40}
+      - {series: 'strandline_settings_differing{job="strandline", instance="a"}', values: 1x40}
+      - {series: 'strandline_check_failed{job="strandline", instance="a", check="inodes"}', values: 1x40}
       - {series: 'strandline_repairs_total{job="strandline", instance="a", group="1"}', values: 0x9 1x30}
       - {series: 'strandline_wal_sync_duration_seconds_bucket{job="strandline", le="0.25"}', values: 0+1x40}
       - {series: 'strandline_wal_sync_duration_seconds_bucket{job="strandline", le="0.5"}', values: 0+9x40}
@@ -70,4 +73,4 @@ tests:
     promql_expr_test:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 15m
-        exp_samples: [{labels: "{}", value: 27}]
+        exp_samples: [{labels: "{}", value: 30}]

@@ -42,6 +42,24 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.node }} lags in group {{ $labels.group }}. Check its disk and network."
+      - alert: StrandlineSnapshotFailing
+        expr: strandline_snapshot_failing == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot install a snapshot of group {{ $labels.group }}. Its status says why."
+      - alert: StrandlineSettingsDiffer
+        expr: max by (job) (strandline_settings_differing) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A setting differs between the nodes. strandline cluster status names it."
+      - alert: StrandlineCheckFailed
+        expr: strandline_check_failed == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} fails the check {{ $labels.check }}. Its status says what to do."
       - alert: StrandlineCopiesMissing
         expr: min by (job, group) (strandline_group_copies - strandline_group_copies_wanted) < 0
         for: 10m

@@ -14,8 +14,8 @@ pub const THROTTLED: &str =
     "THROTTLED retry_in_ms=50 reason=too many writes are in flight; the command was not executed";
 
 /// The reply to a write when the disk is full.
-pub const DISK_FULL: &str =
-    "MISCONF the disk is full; nothing was written; delete keys or free space, and writes resume";
+pub const DISK_FULL: &str = "MISCONF the disk is full; nothing was written; delete keys or free \
+                             space, and writes resume; if the disk shows free space, see STATUS";
 
 /// The unit of the limit on the size of a reply.
 pub(crate) const REPLY_UNIT: &str = "bytes in one reply";

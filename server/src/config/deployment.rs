@@ -25,6 +25,11 @@ impl Config {
         }
     }
 
+    /// Returns whether the server can have keys, and so can take backups.
+    pub(crate) fn holds_data(&self) -> bool {
+        !self.witness && !self.proxy_only
+    }
+
     /// Returns the longest name of a database. A standalone server has only numbered databases.
     pub(crate) fn database_name_len_max(&self) -> usize {
         match self.deployment() {

@@ -70,6 +70,8 @@ pub struct Users {
 struct Local {
     map: Option<MapUsers>,
     file: FileUsers,
+    /// The hash of their rules, or an empty string if there are none.
+    file_hash: String,
     /// The rule that adds the hash of `requirepass`, if that is set.
     password_rule: Option<String>,
     log_len_max: usize,
@@ -225,10 +227,22 @@ impl Users {
 
     /// Replaces the users from `aclfile`. An error changes nothing.
     pub(crate) fn load_file(&self, config: &Config) -> Result<(), ConfigError> {
-        let users = config.read_users()?.into_iter();
-        let file = users.map(|(name, user)| (name, Arc::new(user))).collect();
-        self.change_local(|local| local.file = file);
+        let users = config.read_users()?;
+        let lines: Vec<String> = users.values().map(User::description).collect();
+        let hash = (!lines.is_empty()).then(|| acl::hash_password(lines.join("\n").as_bytes()));
+        let file = users.into_iter().map(|(name, user)| (name, Arc::new(user))).collect();
+
+        self.change_local(|local| {
+            local.file = file;
+            local.file_hash = hash.unwrap_or_default();
+        });
         Ok(())
+    }
+
+    /// Returns text that is equal on two nodes if they have loaded the same users from their files.
+    /// It is as secret as the passwords.
+    pub(crate) fn file_hash(&self) -> String {
+        lock(&self.local).file_hash.clone()
     }
 
     /// Logs a warning if the replicated passwords take the place of this node's `requirepass`.

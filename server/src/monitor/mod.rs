@@ -13,6 +13,7 @@ pub mod alerts;
 mod backlogs;
 #[cfg(feature = "tls")]
 mod certificates;
+mod checks;
 mod executors;
 pub mod history;
 pub mod http;
@@ -21,6 +22,7 @@ mod limits;
 mod mode;
 mod ports;
 mod readiness;
+mod settings;
 pub mod state;
 pub mod status;
 mod watcher;
@@ -103,6 +105,9 @@ impl Setup {
                     task::spawn(async move { channel.deliver(queue, &monitor.alerts).await });
                 }
                 task::spawn(ports::watch(monitor.clone()));
+                task::spawn(checks::watch_node(monitor.clone()));
+                task::spawn(checks::watch_target(monitor.clone()));
+                task::spawn(settings::watch(monitor.clone()));
                 task::spawn(readiness::watch(monitor.clone()));
                 task::spawn(executors::watch(monitor.core.clone()));
                 task::spawn(limits::measure_functions(monitor.clone()));
@@ -174,11 +179,7 @@ async fn watch(monitor: &Arc<Monitor>) {
 
         let snapshot = Snapshot::local(monitor);
         // The alert should name a prefix by the time that it is sent.
-        let is_about_keys = |event: &Event| {
-            use Event::{DiskFilling, ExecutorBusy, SpreadStalled};
-            matches!(event, DiskFilling { .. } | ExecutorBusy { .. } | SpreadStalled { .. })
-        };
-        if snapshot.problems.iter().any(|problem| is_about_keys(&problem.event)) {
+        if snapshot.problems.iter().any(|problem| problem.event.may_name_keys()) {
             status::sample::start(monitor);
         }
         let activity = snapshot.own().activity;

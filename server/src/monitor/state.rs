@@ -16,7 +16,7 @@ use crate::backup::state::Backups;
 use crate::clients::overload::Overload;
 use crate::cluster::state::ClusterState;
 use crate::core::Core;
-use crate::core::events::Mode;
+use crate::core::events::{Event, Mode};
 use crate::core::stores::Fault;
 use crate::replicaof::Replicaof;
 use crate::sync::lock;
@@ -30,6 +30,12 @@ const DAY_S: i64 = 86_400;
 
 /// A limit is reported when this much of it is used.
 const LIMIT_PERCENT_MAX: u64 = 80;
+
+/// The reason for each failed check, by the name of the check.
+pub(crate) type Failures = BTreeMap<&'static str, String>;
+
+/// A hash of each setting that must be the same on all nodes, by the name of the setting.
+pub(crate) type Fingerprints = BTreeMap<String, u32>;
 
 /// The features that the monitor reports on, and what it has observed.
 #[derive(Debug)]
@@ -61,6 +67,12 @@ pub(crate) struct Observed {
     pub(crate) probing_since: Option<Instant>,
     pub(crate) backlogs: Vec<Backlog>,
     pub(crate) limits: Vec<Limit>,
+    /// The failed checks of the node itself, and those of its backup target.
+    pub(crate) node_failures: Failures,
+    pub(crate) target_failures: Failures,
+    /// The settings of this node and of those that answer it, and the events for their differences.
+    pub(crate) settings: BTreeMap<u64, Fingerprints>,
+    pub(crate) differences: Vec<Event>,
     /// The bytes of the function libraries in the replica that has the most.
     pub(crate) functions_len: usize,
     /// The last sample of each replica's keys, and whether a new one is being taken.

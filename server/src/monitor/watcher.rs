@@ -2,7 +2,7 @@
 //!
 //! | condition | begun by | ended by |
 //! |---|---|---|
-//! | a dead node, a quorum, a zone, a limit of the cluster | the *reporter* | the same node, or the reporter if it is down |
+//! | a dead node, a quorum, a zone, a limit or a setting of the cluster | the *reporter* | the same node, or the reporter if it is down |
 //! | a lagging or missing replica | the group's leader | the group's leader |
 //! | anything about one node | that node | that node, or the reporter if it was removed |
 //!
@@ -25,6 +25,8 @@ const HOLD_NODE: Duration = Duration::from_secs(1);
 const HOLD_QUORUM: Duration = Duration::from_secs(5);
 /// How long lag or a slow disk must be present or absent.
 const HOLD_TREND: Duration = Duration::from_secs(10);
+/// How long a setting must differ or agree. A quick change on one node after another raises no alert.
+const HOLD_SETTING: Duration = Duration::from_secs(60);
 /// Nodes that are started together may take this long to see each other.
 const START_GRACE: Duration = Duration::from_secs(20);
 
@@ -109,11 +111,13 @@ impl Watcher {
             | Event::DiskLow { .. }
             | Event::DiskNoLongerLow { .. }
             | Event::LimitNoLongerNear { .. }
+            | Event::CheckPassed { .. }
             | Event::ClockWrong { .. }
             | Event::ClockCorrected { .. }
             | Event::DiskSlow { .. }
             | Event::DiskRecovered { .. } => HOLD_TREND,
             Event::QuorumRestored { .. } | Event::DiskSpaceAvailable { .. } => HOLD_NODE,
+            Event::SettingDiffers { .. } | Event::SettingAgrees { .. } => HOLD_SETTING,
             _ => Duration::ZERO,
         }
     }
@@ -121,7 +125,7 @@ impl Watcher {
     fn may_begin(&self, event: &Event, snapshot: &Snapshot) -> bool {
         let has_started = match event {
             Event::NodeDown { node, .. } => self.seen.contains(node),
-            Event::LimitNear { node: None, .. } => true,
+            Event::LimitNear { node: None, .. } | Event::SettingDiffers { .. } => true,
             Event::QuorumLost { .. } | Event::ZoneRequired { .. } => !self.seen.is_empty(),
             Event::CopiesMissing { group, .. } => return leads(snapshot, *group) == Some(true),
             // A local snapshot has no other problem that another node should report.
@@ -178,7 +182,8 @@ fn may_end(record: &Record, snapshot: &Snapshot) -> bool {
         Event::NodeDown { .. }
         | Event::QuorumLost { .. }
         | Event::ZoneRequired { .. }
-        | Event::LimitNear { node: None, .. } => {
+        | Event::LimitNear { node: None, .. }
+        | Event::SettingDiffers { .. } => {
             let is_orphan = is_down(record.reporter) || is_removed(record.reporter);
             record.reporter == own || is_orphan && is_reporter(snapshot)
         }
@@ -295,7 +300,11 @@ mod tests {
     #[test]
     fn each_lasting_problem_of_a_node_begins_and_ends_once() {
         type Fault = fn(&mut NodeReport, &mut Member);
-        let faults: [(Fault, _); 15] = [
+        let faults: [(Fault, _); 16] = [
+            (
+                |own, _| own.failed_checks = [("inodes".into(), "x".into())].into(),
+                "check-failed check-passed",
+            ),
             (
                 |own, _| own.limits.push(Limit::own("clients", 8, 10)),
                 "limit-near limit-no-longer-near",

@@ -60,6 +60,7 @@ pub(crate) enum Service {
     GetEvents = 210,
     AnnounceEvent = 211,
     CheckReadiness = 212,
+    SwapSettings = 213,
 
     // backup/, cluster/users.rs and sentinel/
     BackupStatus = 224,

@@ -99,7 +99,8 @@ fn log_space_change(space: Space, before: &mut Space, has_copies: bool) {
         ),
         Space::Full => tracing::warn!(
             "the disk is full: this node accepts no writes that add data; reads and deletions \
-             continue, and writes resume when you delete keys or free other space"
+             continue, and writes resume when you delete keys or free other space; if the disk \
+             shows free space, `strandline cluster status` looks for the cause"
         ),
         _ => tracing::warn!("the log is not accepting writes: {space:?}"),
     }

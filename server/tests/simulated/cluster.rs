@@ -234,7 +234,10 @@ impl Cluster {
     /// Ends all cuts.
     pub(crate) fn heal(&self) {
         let all = [self.all(), vec![CLIENTS]].concat();
-        Cluster::change_links(&all, &all, |link| link.is_cut = false);
+        Cluster::change_links(&all, &all, |link| {
+            link.is_cut = false;
+            link.blocks_udp = false;
+        });
     }
 
     /// Sends one command on a new connection.

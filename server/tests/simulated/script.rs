@@ -21,6 +21,7 @@
 //! | `shift-clock NAME SECONDS` | Sets a wall clock ahead of the right time, or behind it. 0 corrects it. |
 //! | `link A B MS [BYTES_PER_SECOND]` | Sets the delay and the bandwidth in each direction. |
 //! | `cut A B`, `isolate NAMES`, `heal` | Cuts the link from `A` to `B`, or all links to other servers; ends all cuts. |
+//! | `block-udp NAMES` | Drops the datagrams on all their links, until `heal`. |
 //! | `reset A B` | Breaks the connections between `A` and `B`. |
 //! | `silence A B` | Loses the data on the present connections from `A` to `B`, without closing them. |
 //! | `break-at TEXT` | Breaks the next connection between servers that carries this text. One must. |
@@ -232,6 +233,9 @@ impl Simulated {
                 }
             }
             ("isolate", _) => Cluster::change_links(&named(), &all, |link| link.is_cut = true),
+            ("block-udp", _) => {
+                Cluster::change_links(&named(), &all, |link| link.blocks_udp = true)
+            }
             ("heal", []) => self.cluster.heal(),
             ("break-at", [text]) => assert_eq!(network::break_at(Some((*text).into())), None),
             ("shift-clock", [name, seconds]) => {

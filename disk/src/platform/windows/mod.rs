@@ -334,6 +334,11 @@ pub fn volume(dir: &Path) -> io::Result<Volume> {
     Ok(size)
 }
 
+/// Returns no limits. There are no inodes, and [`volume`] already allows for the user's quota.
+pub fn limits(dir: &Path) -> io::Result<super::Limits> {
+    Ok(super::Limits { quotas: super::quotas(dir), ..super::Limits::default() })
+}
+
 /// Returns how many files this process may have open. Windows allows 16 million handles, but each
 /// one uses memory of the kernel.
 pub(crate) fn descriptor_limit() -> u64 {

@@ -85,6 +85,12 @@ impl Key {
         })
     }
 
+    /// Returns the ID that each encrypted object shows in clear. It reveals nothing about the key.
+    #[doc(hidden)]
+    pub fn id(&self) -> String {
+        hex(&self.id)
+    }
+
     pub(super) fn chunk_name(&self, bytes: &[u8]) -> String {
         hex(&hmac(&self.names, bytes))
     }

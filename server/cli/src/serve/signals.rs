@@ -42,6 +42,9 @@ impl SignalHandler {
         let mut terminate = listen(SignalKind::terminate())?;
         let mut interrupt = listen(SignalKind::interrupt())?;
         let mut hangup = listen(SignalKind::hangup())?;
+        // A write beyond the limit on file size must fail with an error, instead of ending the
+        // process without a message. The handler outlives its stream.
+        drop(listen(SignalKind::from_raw(rustix::process::Signal::XFSZ.as_raw()))?);
 
         let handler =
             Arc::new(Self { settings, server: Mutex::new(None), is_stopping: false.into() });

@@ -132,6 +132,14 @@ pub enum Event {
     LimitNear { node: Option<u64>, limit: String, used: u64, max: u64 },
     /// That is no longer so.
     LimitNoLongerNear { node: Option<u64>, limit: String },
+    /// The machine or the settings of a node lack something that the guides require.
+    CheckFailed { node: u64, check: String, reason: String },
+    /// That is no longer so.
+    CheckPassed { node: u64, check: String },
+    /// A setting must be the same on all nodes, but is not. `nodes` has the nodes with each value.
+    SettingDiffers { setting: String, nodes: Vec<Vec<u64>> },
+    /// That is no longer so.
+    SettingAgrees { setting: String },
     /// Many logins fail on a node. `address` is the source of the last one.
     LoginsFailing { node: u64, address: String },
     /// They no longer do.
@@ -217,6 +225,7 @@ impl Event {
             | Event::StorageFailed { .. }
             | Event::ExecutorStalled { .. }
             | Event::CorruptionFound { .. } => Severity::Critical,
+            Event::CheckFailed { check, .. } if check == "read-only" => Severity::Critical,
             Event::NodeDown { .. }
             | Event::ReplicaDown { .. }
             | Event::ReplicaLagging { .. }
@@ -236,6 +245,8 @@ impl Event {
             | Event::BackupOverdue { .. }
             | Event::BackupGap { .. }
             | Event::LimitNear { .. }
+            | Event::CheckFailed { .. }
+            | Event::SettingDiffers { .. }
             | Event::CertificateExpiring { .. } => Severity::Warning,
             // The causes of the other modes have their own events.
             Event::ModeChanged { mode: Mode::Shedding, .. } => Severity::Warning,
@@ -246,6 +257,9 @@ impl Event {
     /// Whether the event asks the operator to plan ahead, while everything still works.
     pub fn is_advisory(&self) -> bool {
         use Event::*;
+        if let CheckFailed { check, .. } = self {
+            return !matches!(check.as_str(), "inodes" | "read-only");
+        }
         matches!(
             self,
             DiskFilling { .. }
@@ -254,7 +268,14 @@ impl Event {
                 | ZoneRequired { .. }
                 | DiskNotDurable { .. }
                 | LimitNear { .. }
+                | SettingDiffers { .. }
         )
+    }
+
+    /// Whether its description can contain a part of a key.
+    pub(crate) fn may_name_keys(&self) -> bool {
+        use Event::*;
+        matches!(self, DiskFilling { .. } | ExecutorBusy { .. } | SpreadStalled { .. })
     }
 
     /// Returns the name of the lasting condition that the event begins or ends, if there is one.
@@ -332,6 +353,12 @@ impl Event {
                 Some(node) => format!("limit/node-{node}/{limit}"),
                 None => format!("limit/cluster/{limit}"),
             },
+            CheckFailed { node, check, .. } | CheckPassed { node, check } => {
+                format!("check/node-{node}/{check}")
+            }
+            SettingDiffers { setting, .. } | SettingAgrees { setting } => {
+                format!("setting/{setting}")
+            }
             LeaderChanged { .. } | Test | Unknown => return None,
         })
     }
@@ -366,6 +393,8 @@ impl Event {
                 CertificateRenewed { node, path, position }
             }
             LimitNear { node, limit, .. } => LimitNoLongerNear { node, limit },
+            CheckFailed { node, check, .. } => CheckPassed { node, check },
+            SettingDiffers { setting, .. } => SettingAgrees { setting },
             _ => return None,
         })
     }
@@ -466,9 +495,68 @@ impl Event {
                 "replicas" => "Add nodes, or use fewer databases, groups or copies.",
                 _ => "Remove what is no longer needed. At the limit, additions are refused.",
             },
+            Event::CheckFailed { check, .. } => return advice_for_check(check),
+            Event::SettingDiffers { setting, .. } => advice_for_setting(setting),
             _ => return None,
         })
     }
+}
+
+/// Returns `None` for a check that only a newer release knows.
+fn advice_for_check(check: &str) -> Option<&'static str> {
+    Some(match check {
+        "inodes" => {
+            "Delete other files on that file system, or give it more inodes. Each new file needs \
+             one, however much space is free. No restart is needed."
+        }
+        "quota" => "Raise the quota, or delete other files that count against it.",
+        "file-size" => {
+            "Lift the limit with `ulimit -f unlimited` or `LimitFSIZE=infinity`, and restart the \
+             server. Its files can reach 2 GiB."
+        }
+        "read-only" => {
+            "Look for disk errors in `dmesg`, repair the file system, and mount it for writing."
+        }
+        "backup-access" => {
+            "Mount the same directory on all nodes, and let the server's user write to it. Under \
+             systemd, list it in `ReadWritePaths`."
+        }
+        "backup-location" => {
+            "The loss of that disk would take the backups too. Check that the target is mounted, \
+             or point `backup-to` at another machine or at S3."
+        }
+        "backup-space" => "Enlarge the backup target or its quota, or delete other files there.",
+        "durability" => "A crash loses acknowledged writes. Set `durability disk` if they matter.",
+        "memory" => "Lower `maxmemory`, which does not limit the data, or add memory.",
+        "udp" => "Open its peer port for UDP too. Heartbeats use TCP meanwhile.",
+        _ => return None,
+    })
+}
+
+fn advice_for_setting(setting: &str) -> &'static str {
+    match setting {
+        "aclfile" => {
+            "Give all nodes the same `aclfile` and `user` lines. Then run `ACL LOAD` on each, or \
+             restart it if a `user` line has changed."
+        }
+        "backup-key-file" => {
+            "Give all nodes the same key, in a file that they can read, and restart those that you \
+             change. Keep each key for as long as the backups that were made with it."
+        }
+        _ => {
+            "Give all nodes the same value, and restart those that you change, one at a time. \
+             `CONFIG SET` on a client port changes only that node."
+        }
+    }
+}
+
+/// Names the nodes with each value of a setting.
+fn camps(nodes: &[Vec<u64>]) -> String {
+    let camps = nodes.iter().map(|ids| {
+        let list = Vec::from_iter(ids.iter().map(u64::to_string)).join(", ");
+        format!("on node{} {list}", if ids.len() == 1 { "" } else { "s" })
+    });
+    Vec::from_iter(camps).join(" and ")
 }
 
 /// Names a node in a description. A standalone server is node 0.
@@ -644,6 +732,16 @@ impl fmt::Display for Event {
             }
             LimitNoLongerNear { node, limit } => {
                 write!(out, "{} is no longer near its limit on {limit}", owner(node))
+            }
+            CheckFailed { node, reason, .. } => write!(out, "{} is at risk: {reason}", name(node)),
+            CheckPassed { node, check } => {
+                write!(out, "{} no longer fails the check {check}", name(node))
+            }
+            SettingDiffers { setting, nodes } => {
+                write!(out, "the setting {setting} has different values {}", camps(nodes))
+            }
+            SettingAgrees { setting } => {
+                write!(out, "the setting {setting} no longer differs between the running nodes")
             }
             Test => out.write_str("this is a test of the alert channels"),
             Unknown => out.write_str("a newer node has reported an event"),

@@ -18,6 +18,7 @@ use crate::core::Store;
 use crate::core::descriptors::clients_at_most;
 use crate::core::events::{Event, Mode};
 use crate::core::stats::histogram::{BOUNDS_US, Histogram};
+use crate::monitor::checks::CHECKS;
 use crate::monitor::state::Monitor;
 use crate::monitor::status::{Member, Snapshot};
 
@@ -150,6 +151,12 @@ impl Metrics {
             self.gauge("mode", mode == own.mode, "Whether the node is in this mode.");
         }
 
+        for check in CHECKS {
+            self.with(&[("check", &check)]);
+            self.gauge("check_failed", own.failed_checks.contains_key(check),
+                "Whether a check of the machine or the settings fails.");
+        }
+
         let limits = monitor.observed().limits.clone();
         for limit in &limits {
             self.with(&[("limit", &limit.name)]);
@@ -220,6 +227,8 @@ impl Metrics {
         let Some(version) = snapshot.map_version else { return };
         self.with(&[]).gauge("cluster_map_version", version, "Version of the cluster map.");
         self.gauge("slot_moves", snapshot.moves.len(), "Slot moves in progress.");
+        self.gauge("settings_differing", snapshot.differences.len(),
+            "Settings that must be the same on all nodes, but are not.");
         for node in &snapshot.nodes {
             self.with(&[("node", &node.id)]);
             self.gauge("node_up", node.is_up, "Whether a node is alive, as this node sees it.");
@@ -253,6 +262,8 @@ impl Metrics {
             self.gauge("disk_full", replica.is_disk_full, "Whether the disk is full.");
             self.gauge("storage_failed", replica.failure.is_some(),
                 "Whether an error has stopped the replica.");
+            self.gauge("snapshot_failing", replica.snapshot_failure.is_some(),
+                "Whether the replica cannot install the snapshot that it needs.");
             self.gauge("executor_stalled", replica.is_executor_stalled,
                 "Whether one request has held up the group's writes for five seconds.");
             self.gauge("corrupt", replica.corruption.is_some(),

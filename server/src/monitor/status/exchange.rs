@@ -1,4 +1,4 @@
-//! The requests by which nodes share their reports, histories and events.
+//! The requests by which nodes share their reports, histories, events and settings.
 //!
 //! The documents are JSON, so a node ignores the fields that a newer version has added.
 
@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde_json::Value;
 use strandline_node::{Node, NodeId};
 
 use super::view::View;
 use super::{NodeReport, sample};
 use crate::core::events::Record;
 use crate::monitor::history::Sample;
-use crate::monitor::state::Monitor;
+use crate::monitor::state::{Fingerprints, Monitor};
 use crate::peers::{self, Answers, Json, Request, call_within, notify, requests, serve_async};
 
 /// How long to wait for the other nodes. A frozen node must not freeze the dashboard.
@@ -22,8 +23,11 @@ requests! {
     struct GetReport {} -> Json<NodeReport>;
     /// Asks for the samples from this Unix time on.
     struct GetHistory { from_s: u64 } -> Json<Vec<Sample>>;
-    struct GetEvents {} -> Json<Vec<Record>>;
+    /// Asks for records. Each is decoded by itself, because a newer release has more kinds.
+    struct GetEvents {} -> Json<Vec<Value>>;
     struct AnnounceEvent { record: Json<Record> } -> ();
+    /// Gives the sender's settings in exchange for those of the recipient.
+    struct SwapSettings { settings: Json<Fingerprints> } -> Json<Fingerprints>;
 }
 
 /// Answers the requests of other nodes from now on.
@@ -35,9 +39,17 @@ pub(in crate::monitor) fn serve(monitor: &Arc<Monitor>, node: &Node) {
     peers::serve(node, monitor, |monitor, _, GetHistory { from_s }| {
         Json(monitor.observed().history.since(from_s))
     });
-    peers::serve(node, monitor, |monitor, _, GetEvents {}| Json(monitor.core.events.known()));
+    peers::serve(node, monitor, |monitor, _, GetEvents {}| {
+        Json(monitor.core.events.known().iter().map(|record| serde_json::json!(record)).collect())
+    });
     peers::serve(node, monitor, |monitor, _, AnnounceEvent { record }| {
         monitor.core.events.merge([record.0]);
+    });
+
+    let own = node.id().0;
+    peers::serve(node, monitor, move |monitor, from, SwapSettings { settings }| {
+        note_settings(monitor, from.0, settings.0);
+        Json(monitor.observed().settings.get(&own).cloned().unwrap_or_default())
     });
 }
 
@@ -55,7 +67,25 @@ pub(in crate::monitor) async fn histories(monitor: &Monitor, from_s: u64) -> Vec
 /// Merges the events that the other nodes know.
 pub(in crate::monitor) async fn fetch_events(monitor: &Monitor) {
     let known = ask_all(monitor, &GetEvents {}).await;
-    monitor.core.events.merge(known.into_values().flatten());
+    let records = known.into_values().flatten().map(serde_json::from_value::<Record>);
+    monitor.core.events.merge(records.filter_map(Result::ok));
+}
+
+/// Sends the settings of this node, which has the id `own`, to the others, and notes theirs. An
+/// older release does not answer.
+pub(in crate::monitor) async fn swap_settings(monitor: &Monitor, own: u64) {
+    let settings = Json(monitor.observed().settings.get(&own).cloned().unwrap_or_default());
+    for (peer, settings) in ask_all(monitor, &SwapSettings { settings }).await {
+        note_settings(monitor, peer, settings);
+    }
+}
+
+/// A node that has just started has no settings to give, and sends them when it has.
+fn note_settings(monitor: &Monitor, peer: u64, mut settings: Fingerprints) {
+    settings.retain(|name, _| crate::config::is_setting(name));
+    if !settings.is_empty() {
+        monitor.observed().settings.insert(peer, settings);
+    }
 }
 
 /// Tells the other nodes about an event. One that misses it fetches it before it reports anything.
@@ -77,7 +107,8 @@ async fn ask_all<T>(
     answers.await.received.into_iter().map(|(peer, Json(document))| (peer.0, document)).collect()
 }
 
-fn peers(node: &Node) -> Vec<NodeId> {
+/// Returns the other nodes that are up.
+pub(in crate::monitor) fn peers(node: &Node) -> Vec<NodeId> {
     let Some(view) = View::of(node) else { return Vec::new() };
     view.map.nodes.keys().copied().filter(|id| *id != node.id() && view.is_up(*id)).collect()
 }
@@ -93,5 +124,6 @@ mod tests {
         assert_json::<NodeReport>(golden, "report-reply");
         assert_json::<Vec<Sample>>(golden, "history-reply");
         assert_json::<Vec<Record>>(golden, "events-reply");
+        assert_json::<Fingerprints>(golden, "settings");
     }
 }

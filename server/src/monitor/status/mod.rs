@@ -76,6 +76,9 @@ pub struct Snapshot {
     /// The conditions that need attention, most urgent first.
     #[serde(skip_deserializing)]
     pub problems: Vec<Problem>,
+    /// The events for the settings that differ between nodes. They appear among the problems.
+    #[serde(skip)]
+    pub differences: Vec<Event>,
     /// Whether there are groups and each has a leader.
     pub has_leader: bool,
     /// The state of the first group, which is the only one in most clusters.
@@ -335,6 +338,7 @@ impl Snapshot {
         snapshot.first_group = first.map(|group| group.leadership.clone()).unwrap_or_default();
         snapshot.largest_prefixes = PrefixUsage::all_of(&snapshot);
 
+        snapshot.differences.clone_from(&monitor.observed().differences);
         snapshot.problems = problems::find(&snapshot, monitor.core.events.open());
         snapshot.problems.splice(0..0, fences(monitor).into_iter().map(Into::into));
         snapshot.summary = problems::summary(&snapshot);

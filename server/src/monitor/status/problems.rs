@@ -16,6 +16,8 @@ const LAG_BYTES_MAX: u64 = 16 << 20;
 /// A disk is low if less than a tenth is free, and less than this or the size of the node's data.
 /// The second condition keeps a small store on a large shared disk quiet.
 const DISK_FREE_MIN: u64 = 256 << 20;
+/// With this much free space, or a quarter of the disk, the reserve is not what makes a disk full.
+const DISK_FREE_AMPLE: u64 = 4 << 30;
 
 /// A condition that needs attention now. It becomes an event only if it lasts.
 #[derive(Clone, Debug, Serialize)]
@@ -92,6 +94,8 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
     events.extend(required_zones(snapshot));
     events.extend(disks_without_syncs(snapshot));
     events.extend(near_limits(snapshot));
+    events.extend(snapshot.differences.iter().cloned());
+    events.extend(failed_checks(snapshot));
 
     events.sort_by_key(|event| (std::cmp::Reverse(event.severity()), event.is_advisory()));
     events.into_iter().map(|event| explain(event, snapshot)).collect()
@@ -100,9 +104,25 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
 /// Describes the problems of a snapshot again, after the names of keys have been removed from it.
 pub(super) fn without_key_names(snapshot: &Snapshot) -> Vec<Problem> {
     let events = snapshot.problems.iter().map(|problem| problem.event.clone());
-    let events = events.filter(|event| !event.is_advisory()).chain(growth::find(snapshot));
-    let events = events.chain(required_zones(snapshot)).chain(disks_without_syncs(snapshot));
-    events.chain(near_limits(snapshot)).map(|event| explain(event, snapshot)).collect()
+    let (advisory, urgent): (Vec<_>, Vec<_>) =
+        events.filter(|event| !event.may_name_keys()).partition(Event::is_advisory);
+    let events = urgent.into_iter().chain(growth::find(snapshot)).chain(advisory);
+    events.map(|event| explain(event, snapshot)).collect()
+}
+
+fn failed_checks(snapshot: &Snapshot) -> Vec<Event> {
+    let mut events = Vec::new();
+    for NodeStatus { id, report, .. } in &snapshot.nodes {
+        for (check, reason) in report.iter().flat_map(|report| report.failed_checks.clone()) {
+            events.push(Event::CheckFailed { node: *id, check, reason });
+        }
+    }
+    events
+}
+
+/// Returns whether a volume of `total` bytes will soon be too full for `stored` bytes of data.
+pub(in crate::monitor) fn is_low(free: u64, total: u64, stored: u64) -> bool {
+    free < (total / 10).min(stored.max(DISK_FREE_MIN))
 }
 
 /// Finds the limits that are nearly reached. One of the whole cluster is listed only once.
@@ -201,7 +221,32 @@ fn explain(event: Event, snapshot: &Snapshot) -> Problem {
         }
         _ => {}
     }
+
+    if let Event::DiskFull { node } = problem.event
+        && let Some(report) = snapshot.node(node).and_then(|node| node.report.as_ref())
+    {
+        explain_full_disk(&mut problem, node, report);
+    }
     problem
+}
+
+/// Corrects the advice for a disk that refuses writes for another reason than a lack of space.
+fn explain_full_disk(problem: &mut Problem, node: u64, report: &NodeReport) {
+    let failure = |check| report.failed_checks.get_key_value(check);
+    let is_ample = report.disk_free_bytes > (report.disk_bytes / 4).min(DISK_FREE_AMPLE);
+
+    if let Some((check, reason)) = failure("inodes").or(failure("quota")) {
+        let cause = Event::CheckFailed { node, check: check.clone(), reason: reason.clone() };
+        problem.description += &format!(": {reason}");
+        problem.advice = cause.advice().unwrap_or_default().into();
+    } else if is_ample {
+        // Not every system tells a process its quota.
+        problem.advice = format!(
+            "The file system shows {} MiB free, so look for a quota first. Otherwise: {}",
+            report.disk_free_bytes >> 20,
+            problem.advice
+        );
+    }
 }
 
 fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>) {
@@ -215,7 +260,7 @@ fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>)
         events.push(Event::DiskFull { node });
     }
     let stored_bytes: u64 = report.replicas.iter().map(|replica| replica.stored_bytes).sum();
-    if report.disk_free_bytes < (report.disk_bytes / 10).min(stored_bytes.max(DISK_FREE_MIN)) {
+    if is_low(report.disk_free_bytes, report.disk_bytes, stored_bytes) {
         events.push(Event::DiskLow { node, free_bytes: report.disk_free_bytes });
     }
     events.extend(report.clock_ahead_ms.map(|ahead_ms| Event::ClockWrong { node, ahead_ms }));
@@ -436,6 +481,25 @@ mod tests {
 
         let advice = explain(Event::DiskFull { node: 2 }, &snapshot).advice;
         assert!(advice.starts_with("Start the nodes") && !advice.contains("keys"), "{advice}");
+    }
+
+    #[test]
+    fn a_full_disk_with_free_space_gets_the_advice_for_its_cause() {
+        for (check, disk_free_bytes, expected) in [
+            ("inodes", 90, "Delete other files"),
+            ("quota", 90, "Raise the quota"),
+            ("udp", 90, "The file system shows"),
+            ("udp", 1, "Delete keys"),
+        ] {
+            let failed_checks = [(check.to_owned(), String::new())].into();
+            let report =
+                NodeReport { failed_checks, disk_bytes: 100, disk_free_bytes, ..<_>::default() };
+            let nodes = vec![NodeStatus { is_up: true, report: Some(report), ..<_>::default() }];
+            let snapshot = Snapshot { nodes, ..Snapshot::default() };
+
+            let advice = explain(Event::DiskFull { node: 0 }, &snapshot).advice;
+            assert!(advice.starts_with(expected), "{advice}");
+        }
     }
 
     #[test]

@@ -67,6 +67,9 @@ pub struct NodeReport {
     /// The limits that it has nearly reached.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub limits: Vec<Limit>,
+    /// The checks of its machine and its settings that fail, each with the reason.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub failed_checks: BTreeMap<String, String>,
     /// The nodes that it does not reach at their addresses for clients, each with the error.
     pub unreachable: BTreeMap<u64, String>,
     /// Whether it has yet to check the address of a node.
@@ -279,6 +282,9 @@ impl NodeReport {
             is_sampling: observed.is_sampling,
             ..NodeReport::default()
         };
+        for (check, reason) in observed.node_failures.iter().chain(&observed.target_failures) {
+            report.failed_checks.insert((*check).to_owned(), reason.clone());
+        }
         let samples = observed.samples.clone();
         let unheard = observed.unheard.iter().filter(|(_, since)| since.elapsed() >= UNHEARD_AFTER);
         report.unheard = unheard.map(|(peer, _)| peer.0).collect();

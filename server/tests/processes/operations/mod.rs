@@ -37,6 +37,12 @@ fn users_get_only_what_their_rules_allow() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn the_status_checks_the_machine_and_the_backup_target() {
+    transcript::run("operations", "checks");
+}
+
+#[test]
 fn settings_take_effect_or_are_refused() {
     transcript::run("operations", "settings");
 }

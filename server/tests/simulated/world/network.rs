@@ -53,6 +53,7 @@ pub(crate) struct Link {
     /// All connections share it. `None` is no limit.
     pub(crate) bytes_per_second: Option<u64>,
     pub(crate) is_cut: bool,
+    pub(crate) blocks_udp: bool,
     busy_until_us: u64,
     last_due_us: u64,
     held: Vec<Packet>,
@@ -203,7 +204,7 @@ impl Network {
         let back = (route.1, route.0);
 
         match packet {
-            Packet::Datagram(..) if link.is_cut => {}
+            Packet::Datagram(..) if link.is_cut || link.blocks_udp => {}
             _ if link.is_cut => link.held.push(packet),
             Packet::Datagram(to, bytes) => {
                 if let Some(queue) = self.sockets.get_mut(&to)

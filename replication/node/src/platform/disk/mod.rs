@@ -100,6 +100,11 @@ pub fn volume(dir: &Path) -> Option<Volume> {
     platform::volume(dir).ok()
 }
 
+/// Returns the other limits on writing in `dir`, if they are known. A simulated disk has none.
+pub fn limits(dir: &Path) -> Option<platform::Limits> {
+    installed().is_none().then(|| platform::limits(dir).ok()).flatten()
+}
+
 /// Returns the mount that holds `dir`, if it is known.
 pub fn mount_of(dir: &Path) -> Option<Mount> {
     match installed() {
