@@ -40,6 +40,12 @@ impl Tree {
             return true;
         }
 
+        // The other estimates may read tables. A thread that keeps time leaves them to the periodic
+        // background work.
+        if !strandline_disk::blocking::is_allowed() {
+            return false;
+        }
+
         let stored: u64 = state.version.tables().map(|table| table.meta().size).sum();
         // Range deletions are worth a flush if they hide 1/16 of a memtable's size (4 MiB by
         // default), or a quarter of the store if that is less.

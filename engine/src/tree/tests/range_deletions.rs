@@ -31,6 +31,16 @@ fn filled_by(stride: u64, len: usize) -> Store {
     store
 }
 
+/// Regression: a leader that was short of space read tables on the thread that sends its heartbeats.
+#[test]
+fn a_thread_that_keeps_time_searches_no_table_for_deleted_data() {
+    let mut store = filled(100);
+    delete(&mut store, 100..1900);
+
+    let _keeps_time = strandline_disk::blocking::forbid();
+    assert!(!store.tree.is_flush_worthwhile());
+}
+
 #[test]
 fn a_flush_writes_no_tombstone_for_the_keys_of_a_range() {
     let mut store = filled(100);
