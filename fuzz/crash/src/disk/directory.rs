@@ -272,7 +272,7 @@ impl Directory {
         self.remove_entry(RUN)?;
 
         for dir in self.path.ancestors().take(1 + self.created_parents) {
-            match fs::remove_dir(dir) {
+            match when_released(|| fs::remove_dir(dir)) {
                 Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {}
                 removed => removed.map_err(Error::path("remove", dir))?,
             }

@@ -128,6 +128,8 @@ pub(super) enum Order {
     Close,
     /// Check that a new snapshot has these writes, and answer with [`Activity::CurrentRead`].
     Read(Box<Counts>),
+    /// Make only a few small writes from now on, or resume the full load.
+    Throttle(bool),
 }
 
 /// A replica's own view of its place in the cluster.

@@ -59,6 +59,8 @@ const MESSAGE_CHARS_MAX: usize = 1000;
 static OUTPUT: OnceLock<File> = OnceLock::new();
 /// Whether the parent has asked for the store to be closed.
 static SHOULD_CLOSE: AtomicBool = AtomicBool::new(false);
+/// Whether the parent has throttled the writers.
+static IS_THROTTLED: AtomicBool = AtomicBool::new(false);
 
 /// Carries out the plan on standard input.
 pub(crate) fn run() -> strandline_cli_common::error::Result<bool> {
@@ -95,6 +97,7 @@ fn obey() {
     for line in std::io::stdin().lines().map_while(|line| line.ok()) {
         match serde_json::from_str(&line) {
             Ok(Order::Close) => SHOULD_CLOSE.store(true, SeqCst),
+            Ok(Order::Throttle(is_on)) => IS_THROTTLED.store(is_on, SeqCst),
             #[cfg(feature = "replicated")]
             Ok(Order::Read(acknowledged)) => replica::queue_read(*acknowledged),
             _ => break,
@@ -258,6 +261,16 @@ impl<'a> Life<'a> {
         !self.is_over()
     }
 
+    /// Delays a write while the writers are throttled. A large one waits until that ends.
+    fn await_throttle(&self, is_large: bool) {
+        while IS_THROTTLED.load(SeqCst) && !self.is_over() {
+            std::thread::sleep(Duration::from_millis(100));
+            if !is_large {
+                return;
+            }
+        }
+    }
+
     fn acknowledged(&self) -> Counts {
         self.acknowledged.each_ref().map(|count| count.load(SeqCst))
     }
@@ -285,6 +298,7 @@ impl<'a> Life<'a> {
             if self.plan.has_witness && writer.is_bulk() {
                 self.await_small_writes((number - first) * SMALL_WRITES_PER_BULK);
             }
+            self.await_throttle(writer.is_bulk());
             let write = writer.write(number);
             let durability = match write.call {
                 Call::Ingestion => Durability::Disk,

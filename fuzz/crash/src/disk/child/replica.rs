@@ -173,6 +173,7 @@ fn work(life: &Life<'_>, random: &mut Random) {
 fn write_bursts(life: &Life<'_>, writer: &Writer, mut random: Random) -> Result {
     let mut count = life.at_start[writer.id()];
     while life.pause(&mut random, 500) {
+        life.await_throttle(true);
         let len = 1 << (1 + random.below(BURST_LEN_LOG_MAX));
         let mut in_flight = Vec::new();
         for number in count..count + len {

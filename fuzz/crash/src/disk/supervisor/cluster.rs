@@ -4,7 +4,8 @@
 //! 2. The next [`Fault`] of a shuffled list happens, and ends: every node runs again.
 //! 3. If a node then needs a Raft snapshot, a second fault usually hits that transfer.
 //! 4. The cluster must become *healthy*: every node is a voter, gets a write acknowledged, and
-//!    answers a read. Otherwise it hangs.
+//!    answers a read. Otherwise it hangs. A node that needs one snapshot after another is slower
+//!    than the load, which the others do not wait for. It must catch up once the load is throttled.
 //!
 //! Only a healthy cluster loses a directory, so a majority always keeps its data, as the store
 //! requires. All the time, the nodes are asked to read the writes that any of them has
@@ -35,6 +36,10 @@ const OUTAGE_MAX: Duration = Duration::from_secs(2);
 const LONG_PAUSE: Duration = Duration::from_secs(4);
 /// A kill during recovery comes within this time after the start.
 const RECOVERY_TIME: Duration = Duration::from_millis(300);
+/// A node that needs this many snapshots in a row cannot keep up with the load.
+const SNAPSHOTS_MAX: u64 = 3;
+const THROTTLE_WARNING: &str = "a node needed one Raft snapshot after another until the load was \
+    throttled; this machine is too slow or too busy for the full load";
 /// The chance that an idle node is asked to read in a tick, in thousandths.
 const READ_CHANCE: u32 = 200;
 
@@ -282,16 +287,40 @@ impl<'a, 'b> Cluster<'a, 'b> {
             life.acknowledgements > writes && life.reads > reads && life.role.has_all_voters
         };
 
-        let mut is_interrupted = false;
-        let is_done = |nodes: &[Process]| {
-            is_interrupted = nodes.iter().any(|node| interrupts(node.role()));
-            is_interrupted || nodes.iter().all(is_healthy)
+        let mut was_interrupted = false;
+        let mut is_done = |nodes: &[Process]| {
+            was_interrupted = nodes.iter().any(|node| interrupts(node.role()));
+            was_interrupted || nodes.iter().all(is_healthy)
         };
-        if self.wait(self.monitor.patience(), is_done)? {
-            return Ok(!is_interrupted);
+
+        let ledger = Arc::clone(self.monitor.ledger());
+        let snapshots = || lock(&ledger).activities.get(&Activity::SnapshotTransfer).copied();
+        let first = snapshots().unwrap_or(0);
+        let is_outrun = || snapshots() >= Some(first + SNAPSHOTS_MAX);
+        let mut is_in_time =
+            self.wait(self.monitor.patience(), |nodes| is_done(nodes) || is_outrun())?;
+        if is_outrun() {
+            self.set_throttled(true);
+            is_in_time = self.wait(self.monitor.patience(), &mut is_done)?;
+            self.set_throttled(false);
         }
+        if is_in_time {
+            return Ok(!was_interrupted);
+        }
+
         let what = "does not write and read in a complete cluster, although all nodes are running";
         Err(self.hang(|node| !is_healthy(node), what))
+    }
+
+    fn set_throttled(&mut self, is_on: bool) {
+        for node in &mut self.nodes {
+            node.order(&Order::Throttle(is_on));
+        }
+
+        let warnings = &mut self.monitor.report.warnings;
+        if !warnings.iter().any(|warning| warning == THROTTLE_WARNING) {
+            warnings.push(THROTTLE_WARNING.into());
+        }
     }
 
     fn hang(&self, hangs: impl Fn(&Process) -> bool, what: &str) -> Halt {

@@ -269,7 +269,7 @@ mod tests {
 
         let monitor = Monitor::new(&command, &directory, plan, Arc::default(), None, true);
         let monitor = Monitor { patience, ..monitor };
-        let outcome = if script.contains("Digest") {
+        let outcome = if script.starts_with(r#"echo '{"Digest""#) {
             monitor.verify()
         } else {
             monitor.crash_and_verify(Duration::ZERO)
@@ -297,6 +297,28 @@ mod tests {
                 assert_eq!(finding.map(|finding| finding.kind), Some(kind), "{nodes}: {script}");
             }
         }
+    }
+
+    /// Regression: a follower that was only slower than the load counted as hung.
+    #[test]
+    #[cfg_attr(windows, ignore = "it needs a Unix shell")]
+    fn a_node_that_needs_many_snapshots_must_catch_up_under_a_throttled_load() {
+        let script = r#"
+            role() {
+                echo '{"Role":{"is_leader":false,"is_receiving_snapshot":'$1',"has_all_voters":true}}'
+            }
+            read plan
+            case $plan in *Verify*) echo '{"Digest":1}'; exec sleep 600 ;; esac
+            until [ "$order" = '{"Throttle":true}' ]; do
+                role true; role false
+                read order
+                echo '{"Done":["CurrentRead",1]}'
+            done
+            echo '0 1 1'
+            exec sleep 600"#;
+
+        let report = outcome_with(script, 3, PATIENCE).unwrap();
+        assert!(report.finding.is_none() && report.warnings[0].contains("throttled"));
     }
 
     #[test]
