@@ -97,6 +97,7 @@ pub use raft::replica::RaftReplica;
 pub use raft::replica::open::{Repairs, SetAside, identity, set_aside};
 pub use raft::replica::restored::{found_group, replication_state_len, restored_directory};
 pub use raft::snapshot::staging::{Staging, Wrote};
+pub use raft::storage::log::discard_diverged_log;
 
 pub use raft::election_rules;
 pub use raft::storage::hard_state::{

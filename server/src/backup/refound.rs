@@ -32,7 +32,8 @@ use strandline_replication::cluster::{
     ControlConfig, Controller, DEFAULT_DATABASE, MAP_FILE, SlotSet, USERS_HEADER,
 };
 use strandline_replication::{
-    COMMIT_POINT_FILE, HARD_STATE_FILE, replication_state_len, set_aside, stored_commit_point,
+    COMMIT_POINT_FILE, HARD_STATE_FILE, discard_diverged_log, replication_state_len, set_aside,
+    stored_commit_point,
 };
 
 use super::restore::{self, Owners};
@@ -158,13 +159,16 @@ impl Plan {
     }
 }
 
-/// Opens a replica as a standalone store, which applies its whole log.
+/// Opens a replica as a standalone store, which applies its whole log unless a snapshot has
+/// replaced it.
 fn open(
     disk: &Arc<dyn Disk>,
     dir: &Path,
     options: EngineOptions,
     database: Option<&DatabaseLayout>,
 ) -> Result<(Engine, Arc<Shared>)> {
+    discard_diverged_log(disk, dir, &options)?;
+
     let (machine, state) = restore::machine(options.group, database);
     let db = Engine::open_with(disk.clone(), dir, options, Box::new(WithoutRaft(machine)))?;
     db.check_running()?;
@@ -302,5 +306,40 @@ impl StateMachine for WithoutRaft {
 
     fn restore(&mut self, state: &[u8]) -> strandline_engine::Result<()> {
         self.0.restore(&state[replication_state_len(state).unwrap_or(0)..])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_engine::{Commit, EntryHeader};
+    use strandline_node::platform::disk;
+    use strandline_replication::{ReplicaId, found_group};
+
+    use super::*;
+
+    /// Regression: the uncommitted entries of a deposed leader were applied on top of a snapshot.
+    #[test]
+    fn only_a_log_that_continues_the_tables_is_replayed() {
+        // The tables end with entry 1, and say that it has term 1. The log also has entry 2.
+        for (term, applied) in [(1, 2), (2, 1)] {
+            let temporary = tempfile::tempdir().unwrap();
+            let dir = temporary.path();
+            let disk = disk::open(dir, None).unwrap();
+            let entry = EntryHeader { term, ..EntryHeader::of_kind(EntryKind::NOOP) }.encode();
+
+            let (db, _) = open(&disk, dir, EngineOptions::default(), None).unwrap();
+            db.wait(db.append(&[&entry[..]], Durability::Disk).unwrap()).unwrap();
+            db.flush().unwrap();
+            db.close().unwrap();
+            found_group(&disk, dir, GroupId::FIRST, 1, ReplicaId(1)).unwrap();
+
+            let options = EngineOptions { commit: Commit::External, ..EngineOptions::default() };
+            let db = Engine::open_on_disk(disk.clone(), dir, options).unwrap();
+            db.log().wait(db.log().append(&entry).unwrap()).unwrap();
+            db.close().unwrap();
+
+            let (db, _) = open(&disk, dir, EngineOptions::default(), None).unwrap();
+            assert_eq!(db.applied(), Index(applied), "term {term}");
+        }
     }
 }

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use strandline_disk::blocking;
 use strandline_engine::{ENTRY_HEADER_LEN, Engine, Entry, EntryKind, Index};
 
+pub use self::open::discard_diverged_log;
 pub(crate) use self::read::LogReader;
 use self::read::{Cursor, Fetch};
 use crate::disk_task::{DiskTasks, Pending};

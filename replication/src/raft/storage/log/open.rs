@@ -7,10 +7,12 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use strandline_engine::{Engine, EngineOptions, Index};
+use strandline_disk::Disk;
+use strandline_engine::{Changes, Commit, Engine, EngineOptions, Entry, Index, StateMachine};
 use strandline_wal::Lsn;
 
 use super::read::Cursor;
@@ -25,6 +27,59 @@ const SCRUB_LEN: u64 = 1 << 20;
 
 /// The most bytes of several entries that are appended at once. More would enlarge the segments.
 const APPEND_LEN_MAX: u64 = 16 << 20;
+
+/// Discards the log of a stopped replica if it was left over from before a snapshot, as the start of
+/// that replica would. Call it before opening a replica as a standalone store with these `options`,
+/// which applies the whole log.
+///
+/// # Errors
+///
+/// If the store cannot be opened, or the entry at its flushed index cannot be read.
+pub fn discard_diverged_log(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    options: &EngineOptions,
+) -> Result<()> {
+    // The log is opened with the caller's options, because those of a replica accept its loss.
+    let options = EngineOptions { background: false, ..options.clone() };
+    let log = Engine::open_log(disk.clone(), dir, &options)?;
+    let options = EngineOptions { commit: Commit::External, ..options };
+    let db = Engine::open_on(log, disk.clone(), dir, options, Box::new(Unused))?;
+
+    let flushed = db.flushed().0;
+    let state = db.machine_state();
+    if let Ok((replicated, _)) = Replicated::decode(&state)
+        && (db.log().first().0..=db.log().last().0).contains(&flushed)
+    {
+        let entries = Cursor::new(&db, flushed).read(flushed + 1, u64::MAX)?;
+        discard_unless_continued(&db, flushed, &entries, &replicated.terms)?;
+    }
+    Ok(db.close()?)
+}
+
+/// The machine of a store that is opened without committing any entry.
+struct Unused;
+
+impl StateMachine for Unused {
+    fn apply(&mut self, _: &Entry<'_>, _: &mut Changes<'_>) -> strandline_engine::Result<()> {
+        Ok(())
+    }
+}
+
+/// Empties the log unless the first of `entries`, which is at the index `flushed`, has the term that
+/// `terms` records there.
+fn discard_unless_continued(
+    db: &Engine,
+    flushed: u64,
+    entries: &[Bytes],
+    terms: &Terms,
+) -> Result<()> {
+    let header = entries.first().map(|payload| header_of(flushed, payload)).transpose()?;
+    if header.map(|header| header.term) != terms.get(flushed) {
+        db.reset_log(Index(flushed + 1))?;
+    }
+    Ok(())
+}
 
 impl Log {
     /// Loads the unflushed entries of `db`. `terms` must reach at least to its flushed index.
@@ -135,11 +190,7 @@ impl Log {
             Err(error) => return Err(error),
         };
 
-        let terms = entries.first().map(|payload| header_of(flushed, payload)).transpose()?;
-        if terms.map(|header| header.term) != self.terms.get(flushed) {
-            self.db.reset_log(Index(flushed + 1))?;
-        }
-        Ok(())
+        discard_unless_continued(&self.db, flushed, &entries, &self.terms)
     }
 
     /// Whether the flushed membership has only one member.
