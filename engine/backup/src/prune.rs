@@ -137,7 +137,8 @@ impl Archive {
     }
 
     /// Thins out the `unexpired` backups. One that was taken because an object had gone missing
-    /// stays, because the earlier backup cannot replace it.
+    /// stays, because the earlier backup cannot replace it. So does one with other details, of which
+    /// its manifest can be the only record.
     fn without_extra<'a>(
         &self,
         retention: Retention,
@@ -153,6 +154,7 @@ impl Archive {
         let chunks: BTreeSet<String> = self.target.list(CHUNKS)?.into_iter().collect();
         let leads_to = |Backup(earlier): &Backup, Backup(later): &Backup| {
             (earlier.index..=segments.after_base(earlier).1).contains(&later.index)
+                && earlier.details == later.details
                 && earlier.base.chunks().all(|chunk| chunks.contains(chunk))
         };
         Ok(retention.thin_out(catalog, unexpired, leads_to))

@@ -19,6 +19,7 @@
 //! Thinning leaves no gap above `every`, so it changes no age. Any two adjacent gaps that it leaves
 //! exceed `every` together, so about `3 * keep` backups remain at most. A backup that begins a
 //! *timeline*, an unbroken run of archived log, is never extra, and comes on top of that number.
+//! So does one whose details differ from those of the backup before it.
 
 use std::time::Duration;
 

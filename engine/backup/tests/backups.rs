@@ -597,6 +597,29 @@ fn extra_backups_are_thinned_out_and_every_moment_stays_restorable() {
     }
 }
 
+/// Regression: thinning deleted a backup whose manifest was the only record of new details.
+#[test]
+fn a_backup_with_new_details_is_not_extra() {
+    let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
+    let archives = [archive(&target)];
+    let progress = Progress::default();
+    // The time is the number of entries, and the details change with the third one.
+    let mut source = Controlled::counting(&db, |store| store.0.applied().0);
+    source.details = Box::new(|db| Some(u64::from(db.applied().0 >= 3)));
+    let mut archiver = Archiver::new(source, archive(&target));
+    for _ in 1..=6 {
+        write(&db, 0..1);
+        archiver.backup(&progress).unwrap();
+    }
+
+    let retention = Retention { every: Duration::from_secs(3600), keep: 1 };
+    let pruned = archives[0].prune(retention, false, &progress).unwrap();
+    for (time_ms, expected) in [(2, 0), (3, 1), (5, 1)] {
+        assert_eq!(details_at(&archives, &Point::Time(time_ms)).unwrap(), Some(expected.into()));
+    }
+    assert_eq!(pruned.extra, 3);
+}
+
 #[test]
 fn pruning_waits_for_the_lease_of_a_restore() {
     let (_db, target, _) = history();
