@@ -12,7 +12,7 @@
 //! 4. It removes the empty map.
 //!
 //! The empty file counts as a lost map. After a crash, `verify` therefore reports it, and the next
-//! repair repeats the steps with the saved layout.
+//! repair repeats the steps with the saved layout. Until then, a node refuses the directory.
 
 use std::collections::BTreeSet;
 use std::path::Path;

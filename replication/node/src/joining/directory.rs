@@ -6,6 +6,7 @@
 //! | a standalone store or a restored backup | founds a cluster with that data, and joins none |
 //! | a part of a restored backup | founds a cluster together with the other parts |
 //! | replicas, but no readable map | joins the cluster of those replicas, and founds none |
+//! | an unfinished repair: a restored layout beside an unreadable map | does not start |
 //!
 //! A *founder* is one of the nodes that create a cluster together. A founder with data does this:
 //!
@@ -31,7 +32,7 @@ use strandline_engine::{Engine, with_reserve};
 use strandline_replication::cluster::joining::Part;
 use strandline_replication::cluster::{
     ClusterMap, ClusterVersion, ControlConfig, Controller, DEFAULT_DATABASE, Database, DirectoryId,
-    Formats, GroupPlan, MAP_LOCK_FILE, MapChange, Placement, Rules, USERS_HEADER,
+    Formats, GroupPlan, MAP_FILE, MAP_LOCK_FILE, MapChange, Placement, Rules, USERS_HEADER,
 };
 use strandline_replication::{ReplicaId, found_group, restored_directory, stored_replica};
 
@@ -103,6 +104,14 @@ impl Directory {
     pub(super) fn examine(&self, has_local_data: bool, may_be_founder: bool) -> Result<Contents> {
         let lock = self.disk.lock(&self.path.join(MAP_LOCK_FILE)).map_err(storage)?;
         let layout = Layout::of_restored(&self.path)?;
+        // A repair keeps an unreadable map until it has converted all groups. Founding never leaves
+        // one, because it creates the file atomically.
+        if layout.is_some() && self.disk.exists(&self.path.join(MAP_FILE)).map_err(storage)? {
+            let reason = "its repair is unfinished; run `strandline repair DIR --without-peers \
+                          --apply` again";
+            return Err(Error::WrongDirectory { dir: self.path.clone(), reason: reason.into() });
+        }
+
         let has_data = has_local_data || layout.is_some();
         let part = layout.and_then(|layout| layout.share).map(|share| share.part);
         let former = if has_data { None } else { self.former_member()? };
