@@ -9,7 +9,8 @@ use std::path::Path;
 use store_admin::{Corruption, OfflineStore, OwnFiles, Owner};
 use strandline_cli_common::error::{Error, Result};
 use strandline_disk::Disk;
-use strandline_node::backup::Layout;
+use strandline_node::backup::{DatabaseLayout, Layout};
+use strandline_replication::cluster::SlotSet;
 use strandline_server::backup::refound::{self, Plan};
 use strandline_server::cluster::state::{MEMBERSHIP_FILE, check_membership_file};
 use strandline_server::replicaof::store::state_file;
@@ -78,6 +79,9 @@ fn describe(layout: &Layout) -> Vec<String> {
     for (name, database) in &layout.databases {
         let ids: Vec<String> = database.groups.keys().map(u64::to_string).collect();
         lines.push(format!("database {name} keeps the keys of group {}", ids.join(", ")));
+        if database.is_sharded && layout.cluster.is_none() {
+            lines.extend(describe_shards(database));
+        }
     }
 
     lines.push("writes that only other nodes have are lost".into());
@@ -88,6 +92,27 @@ fn describe(layout: &Layout) -> Vec<String> {
              commands are lost with the map: set requirepass in the configuration before the start"
                 .into(),
         );
+    }
+    lines
+}
+
+/// Describes a sharded database without its map, which alone says what shards it had.
+fn describe_shards(database: &DatabaseLayout) -> Vec<String> {
+    let shards = database.groups.iter();
+    let mut lines: Vec<String> =
+        shards.map(|(id, slots)| format!("  group {id} has the slots {slots}")).collect();
+    if database.groups.len() > 1 {
+        lines.push(
+            "  it is a GUESS that these groups belong together: if the cluster had several sharded \
+             databases, this may mix their keys"
+                .into(),
+        );
+    }
+
+    let covered = SlotSet::from_ranges(database.groups.values().flat_map(SlotSet::ranges));
+    let missing = covered.complement();
+    if !missing.is_empty() {
+        lines.push(format!("  any keys in the slots {missing} are MISSING from this database"));
     }
     lines
 }
@@ -128,6 +153,26 @@ fn read_state_file(disk: &dyn Disk, path: &Path, found: &mut OwnFiles) -> Result
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    /// Regression: the plan mentioned neither a missing shard, nor that it had guessed.
+    #[test]
+    fn a_plan_without_the_map_names_its_guess_and_the_missing_slots() {
+        let plan = |shards: &[(u64, std::ops::Range<u16>)]| {
+            let groups = shards.iter().map(|(id, slots)| (*id, slots.clone().collect())).collect();
+            let database = DatabaseLayout { is_sharded: true, groups, ..Default::default() };
+            let databases = [("default".to_owned(), database)].into();
+            describe(&Layout { databases, ..Layout::standalone() }).join("\n")
+        };
+
+        let partial = plan(&[(1, 0..100), (3, 200..16384)]);
+        for text in ["group 3 has the slots 200-16383", "GUESS", "slots 100-199 are MISSING"] {
+            assert!(partial.contains(text), "{partial}");
+        }
+        let whole = plan(&[(1, 0..16384)]);
+        assert!(!whole.contains("GUESS") && !whole.contains("MISSING"), "{whole}");
+    }
+
     #[test]
     fn store_admin_knows_the_keyspaces_of_a_server() {
         assert_eq!(store_admin::SERVER_KEYSPACES, strandline_redis::state::apply::KEYSPACES);

@@ -198,8 +198,9 @@ fn replay(
     Ok(state.slots.owned())
 }
 
-/// Gives a database to each group that has slots and that `layout` does not list. The keys of two
-/// databases are never mixed.
+/// Gives a database to each group that has slots and that `layout` does not list. No log says to
+/// which database a shard belongs. Shards that do not overlap are taken to be one database, which is
+/// a guess that the user must be told about.
 fn add_unlisted(layout: &mut Layout, owners: &Owners) -> Result<()> {
     let listed: BTreeSet<u64> = layout.groups().map(|(id, _)| id.0).collect();
     let unlisted =
@@ -251,7 +252,8 @@ fn add_database(layout: &mut Layout, ids: &[u64], is_sharded: bool) {
         format!("recovered-{}", ids[0])
     };
 
-    // Settling replaces these slots, and checks that some group has each of them.
+    // Settling replaces these slots, and checks that some group has each of them. A sharded database
+    // need not have had all slots, so the user is only told which ones it lacks.
     let slots = if is_sharded { SlotSet::default() } else { SlotSet::all() };
     let groups = ids.iter().map(|id| (*id, slots.clone())).collect();
     let database = DatabaseLayout { is_sharded, copies: 1, groups, ..DatabaseLayout::default() };
