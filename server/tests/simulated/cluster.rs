@@ -126,10 +126,12 @@ impl Machine {
         self.process.as_ref().map_or(State::Ended, |process| process.state())
     }
 
-    /// Lets another program take all free space.
+    /// Lets another program take all free space, and also all that the server's reserve releases
+    /// later. A server with little data could otherwise go on writing within that reserve.
     pub(crate) fn fill_disk(&self) {
         assert!(self.capacity.is_some(), "only a small disk can be filled");
-        self.disk.set_capacity(Some(self.disk.used()));
+        let reserve = self.disk.files().into_iter().find(|file| file.path.ends_with("RESERVE"));
+        self.disk.set_capacity(Some(self.disk.used() - reserve.map_or(0, |file| file.len)));
     }
 
     pub(crate) fn free_disk(&self) {
