@@ -373,8 +373,16 @@ pub(crate) struct UdpReceiver(Kind<tokio::net::UdpSocket, Arc<dyn Datagrams>>);
 impl UdpReceiver {
     /// Receives one datagram, of which it discards what does not fit.
     pub(crate) async fn recv(&self, mut into: &mut [u8]) -> io::Result<usize> {
+        /// Windows fills the buffer with the start of a longer datagram, and reports this error.
+        const WSAEMSGSIZE: i32 = 10040;
+
         match &self.0 {
-            Real(socket) => socket.recv(into).await,
+            Real(socket) => match socket.recv(into).await {
+                Err(error) if cfg!(windows) && error.raw_os_error() == Some(WSAEMSGSIZE) => {
+                    Ok(into.len())
+                }
+                received => received,
+            },
             Simulated(socket) => into.write(&poll_fn(|context| socket.poll_receive(context)).await),
         }
     }
