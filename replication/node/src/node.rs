@@ -656,6 +656,17 @@ impl Node {
         group.map_or(Ok(()), |group| group.close())
     }
 
+    /// Drops the handle of a group that its user has closed. The handle keeps the group's files open.
+    fn forget_if_closed(&self, id: GroupId) {
+        let mut closed = None;
+        self.inner.groups.send_if_modified(|groups| {
+            if groups.get(&id).is_some_and(GroupHandle::is_closed) {
+                closed = Arc::make_mut(groups).remove(&id);
+            }
+            closed.is_some()
+        });
+    }
+
     fn downgrade(&self) -> Weak<Inner> {
         Arc::downgrade(&self.inner)
     }

@@ -269,6 +269,8 @@ impl Host {
             if node.hosted(id).is_some() {
                 continue;
             }
+            // Open files would keep their space, and Windows could not delete them.
+            node.forget_if_closed(id);
 
             match self.compare(node, map, id) {
                 Ok(Comparison::Covered | Comparison::Unverifiable) if is_staying => {

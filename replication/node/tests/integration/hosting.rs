@@ -100,6 +100,7 @@ fn a_failed_deletion_is_retried_without_a_new_map() {
     std::fs::remove_file(&obstacle).unwrap();
     wait_until(|| !dir.exists() && !obstacle.exists());
     assert_eq!(node.map().unwrap().version, map.version);
+    assert_eq!(node.groups().len(), 1, "the node keeps no file of the deleted group open");
     node.close().unwrap();
 }
 
