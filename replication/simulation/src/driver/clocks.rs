@@ -3,9 +3,10 @@
 //!
 //! The *error* of a time is its distance from the true time. A group may have any error that a
 //! majority of its voters' clocks has had, at any point of the run. A leader that has had to guess
-//! may also be as far behind as any clock. It may be as far ahead only if most clocks have been wrong,
-//! because it passes over those that are behind its log. While one clock of three is wrong, no error
-//! is therefore allowed beyond the slack for delays and for the rates of the clocks.
+//! may also be as far behind as any clock. It passes over the clocks that are behind its log, so it
+//! may be as far ahead too, but only if most clocks have been wrong: those of its voters, or those
+//! of earlier voters that have put the log ahead. While one clock of three is wrong, no error is
+//! therefore allowed beyond the slack for delays and for the rates of the clocks.
 
 use std::collections::BTreeSet;
 
@@ -59,8 +60,8 @@ impl<S: Scenario> World<S> {
         let allowed = self.allowed_errors.entry(id.group()).or_default();
         let least_ms = least.get(if is_guessed { 0 } else { majority });
         allowed.least_ms = allowed.least_ms.min(least_ms.copied().unwrap_or(0));
-        let greatest_ms =
-            greatest.get(if is_guessed && wrong_count > majority { 0 } else { majority });
+        let were_most_wrong = wrong_count > majority || allowed.greatest_ms > 0;
+        let greatest_ms = greatest.get(if is_guessed && were_most_wrong { 0 } else { majority });
         allowed.greatest_ms = allowed.greatest_ms.max(greatest_ms.copied().unwrap_or(0));
     }
 
