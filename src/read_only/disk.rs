@@ -48,6 +48,13 @@ impl CopyOnWrite {
         Self { real, changed: Mutex::default(), created: Mutex::default(), tables, descriptors }
     }
 
+    /// Lets the next engine open as many tables as the first, which must have been dropped.
+    #[cfg(feature = "replicated")]
+    pub(super) fn forget_closed_tables(&self) {
+        lock(&self.descriptors).retain(|file| file.strong_count() > 0);
+        self.tables.store(0, Ordering::Relaxed);
+    }
+
     /// Opens a table with a descriptor of its own if possible, because the writer may remove it.
     fn open_table(&self, path: &Path) -> DiskResult<Arc<dyn File>> {
         // One recovery opens up to `limit` tables in this way, which is a quarter of the process's

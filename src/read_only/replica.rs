@@ -11,15 +11,17 @@ use strandline_disk::Disk;
 use strandline_engine as engine;
 use strandline_engine::{Changes, Entry, EntryKind, Range, Read, StateMachine};
 use strandline_replication::group::GroupMachine;
-use strandline_replication::replication_state_len;
+use strandline_replication::{discard_diverged_log, replication_state_len};
 
+use super::disk::CopyOnWrite;
 use crate::store::replicated_log::format::INTERNAL;
 use crate::store::replicated_log::handler::RequestHandler;
 use crate::{Error, Options, Result};
 
-/// Applies the whole log, because only a majority knows how much of it is committed.
+/// Applies the whole log, because only a majority knows how much of it is committed. A log that
+/// a snapshot has replaced is not applied.
 pub(super) fn recover(
-    disk: Arc<dyn Disk>,
+    disk: Arc<CopyOnWrite>,
     path: &Path,
     options: &Options,
 ) -> Result<engine::Engine> {
@@ -28,6 +30,10 @@ pub(super) fn recover(
         return Err(not_found());
     }
     engine::Engine::refuse_incomplete_restore(&*disk, path)?;
+
+    discard_diverged_log(&(disk.clone() as Arc<dyn Disk>), path, &options.engine)
+        .map_err(strandline_node::Error::Replica)?;
+    disk.forget_closed_tables();
 
     let machine =
         WithoutMembers(GroupMachine::new(Box::new(RequestHandler::new()), Arc::default()));

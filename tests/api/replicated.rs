@@ -489,6 +489,46 @@ fn a_witness_serves_no_reads_and_a_lone_survivor_is_read_if_stale_data_is_asked_
     assert_eq!(keys(Db::open(cluster.dir(0)).unwrap().iter()), "flushed logged");
 }
 
+/// Regression: the uncommitted entries of a deposed leader were applied on top of a snapshot.
+#[test]
+fn a_stale_replica_applies_only_a_log_that_continues_its_tables() {
+    use strandline_engine::{Commit, Engine, EngineOptions, Entry, EntryHeader, EntryKind};
+
+    let cluster = Cluster::new(1);
+    let dir = cluster.dir(1);
+    let db = cluster.open(1);
+    db.put("flushed", "").unwrap();
+    db.compact_range(..).unwrap();
+    db.put("logged", "").unwrap();
+    db.close().unwrap();
+
+    for (term_offset, expected) in [(0, "flushed logged"), (1, "flushed")] {
+        let options = EngineOptions { commit: Commit::External, ..EngineOptions::default() };
+        let engine = Engine::open(&dir, options).unwrap();
+        let flushed = engine.flushed();
+        let mut entries = Vec::new();
+        let mut reader = engine.log().reader(strandline_wal::Lsn(flushed.0 + 1));
+        while let Some(records) = reader.next_records().unwrap() {
+            entries.extend(records.iter().map(|record| record.unwrap().1.payload.to_vec()));
+        }
+        drop(reader);
+
+        // A crash between the installation of a snapshot and the reset of the log can leave an
+        // entry of another term at the flushed index.
+        let term = Entry::decode(flushed, &entries[0]).unwrap().header.term + term_offset;
+        let first = EntryHeader { term, ..EntryHeader::of_kind(EntryKind::NOOP) }.encode();
+        engine.reset_log(flushed).unwrap();
+        for entry in [first.to_vec()].iter().chain(&entries) {
+            engine.log().wait(engine.log().append(entry).unwrap()).unwrap();
+        }
+        engine.close().unwrap();
+
+        let files = crate::contents(&dir);
+        assert_eq!(keys(Db::options().stale_replica(1).open(&dir).unwrap().iter()), expected);
+        assert!(crate::contents(&dir) == files, "the reader has changed the directory");
+    }
+}
+
 /// Regression: a worker that outlived its parent kept the directory locked and the port bound.
 #[cfg(target_os = "linux")]
 #[test]

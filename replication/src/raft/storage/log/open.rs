@@ -34,7 +34,7 @@ const APPEND_LEN_MAX: u64 = 16 << 20;
 ///
 /// # Errors
 ///
-/// If the store cannot be opened, or the entry at its flushed index cannot be read.
+/// If the store cannot be opened, or the entry at its flushed index is needed and cannot be read.
 pub fn discard_diverged_log(
     disk: &Arc<dyn Disk>,
     dir: &Path,
@@ -51,8 +51,12 @@ pub fn discard_diverged_log(
     if let Ok((replicated, _)) = Replicated::decode(&state)
         && (db.log().first().0..=db.log().last().0).contains(&flushed)
     {
-        let entries = Cursor::new(&db, flushed).read(flushed + 1, u64::MAX)?;
-        discard_unless_continued(&db, flushed, &entries, &replicated.terms)?;
+        match Cursor::new(&db, flushed).read(flushed + 1, u64::MAX) {
+            Ok(entries) => discard_unless_continued(&db, flushed, &entries, &replicated.terms)?,
+            // A sole member cannot have received a snapshot, and no entry follows the last one.
+            Err(_) if replicated.membership.members.len() == 1 || flushed == db.log().last().0 => {}
+            Err(error) => return Err(error),
+        }
     }
     Ok(db.close()?)
 }
