@@ -396,8 +396,8 @@ impl Node {
     ///
     /// `factory` makes the state machine each time that a replica opens. A replica that stops after
     /// an error is reopened alone, unless its machine has panicked. A replica that has left its
-    /// group is closed and its directory deleted. All replicas share the options' memory budget,
-    /// which is 1 GiB if there is none.
+    /// group is closed. Its directory is deleted, or renamed to `groups/ID.aside-N` after a missed
+    /// recovery. All replicas share the options' memory budget, which is 1 GiB if there is none.
     ///
     /// # Errors
     ///

@@ -22,7 +22,7 @@ use super::status::problems::is_low;
 use crate::config::{Config, Deployment};
 
 /// The names of all checks.
-pub(super) const CHECKS: [&str; 10] = [
+pub(super) const CHECKS: [&str; 11] = [
     "backup-access",
     "backup-location",
     "backup-space",
@@ -32,6 +32,7 @@ pub(super) const CHECKS: [&str; 10] = [
     "memory",
     "quota",
     "read-only",
+    "set-aside",
     "udp",
 ];
 
@@ -65,6 +66,7 @@ pub(super) async fn watch_node(monitor: Arc<Monitor>) {
             if let Some(limits) = disk::limits(&dir) {
                 failures.extend(of_limits(&limits, disk::volume(&dir)));
             }
+            failures.extend(of_set_aside(&dir).map(|reason| ("set-aside", reason)));
             failures
         };
         let mut failures = task::spawn_blocking(measure).await.unwrap_or_default();
@@ -132,6 +134,14 @@ fn of_settings(config: &Config, clients: usize, memory: fn() -> Option<u64>) -> 
         failures.insert("memory", reason);
     }
     failures
+}
+
+/// Describes the replicas in `dir` that wait for an operator. Nothing else deletes them.
+fn of_set_aside(dir: &Path) -> Option<String> {
+    let names = disk::set_aside_replicas(dir).ok()?;
+    let first = names.first()?;
+    let more = if names.len() > 1 { format!(" and {} more", names.len() - 1) } else { "".into() };
+    Some(format!("it keeps groups/{first}{more}, which may have writes that the cluster lacks"))
 }
 
 /// Finds the limits that can refuse a write to a volume with free space.

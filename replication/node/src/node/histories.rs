@@ -12,8 +12,8 @@
 //! 4. If one has a different entry there, the node stops serving and keeps its files. It goes on
 //!    asking all members, which report the conflict for as long as it does.
 //! 5. If none can tell yet, the node asks again after a pause.
-//! 6. If the group can never tell, as after a recovery, a node that stays in the cluster deletes the
-//!    replica. One that has been removed does not release its directory.
+//! 6. If the group can never tell, as after a recovery, a node that stays in the cluster sets the
+//!    replica aside. One that has been removed does not release its directory.
 //!
 //! The `host` thread calls `compare` for each replica that it has closed, and `poll` to collect
 //! the answers. An `upkeep` task does the same for those that the application has opened itself.
@@ -72,6 +72,11 @@ impl Comparisons {
         }
         self.pending.entry(group).or_insert_with(|| (point, ask(node, map, group, point)));
         Comparison::Unknown
+    }
+
+    /// Whether some group is being asked.
+    pub(super) fn is_pending(&self) -> bool {
+        !self.pending.is_empty()
     }
 
     /// Takes the answers that have arrived, and fences the node if one shows a conflict. Returns

@@ -9,6 +9,7 @@
 //! | places the group here | is fenced | set its directory aside, and create a new one |
 //! | is older than the replica | any | none |
 //! | no longer lists the replica | any | close it, and delete its directory if the group has its entries |
+//! | no longer lists the replica | has missed a recovery | close it, and set its directory aside |
 //!
 //! The map lists a removed replica until the group's leader has confirmed that it is out of Raft's
 //! membership, so no quorum can still count on a directory that is deleted. A node that is leaving
@@ -27,7 +28,7 @@ use std::time::Duration;
 
 use strandline_disk::{Disk, rename_durably};
 use strandline_engine::MemoryBudget;
-use strandline_replication::cluster::ClusterMap;
+use strandline_replication::cluster::{ClusterMap, RecoveryHistory};
 use strandline_replication::group::{Application, GroupId};
 use strandline_replication::{
     Comparison, Participation, ReplicaId, has_lost_commit_point, set_aside, stored_commit_point,
@@ -89,6 +90,7 @@ impl HostThread {
             sweep_again_at: None,
             sweep_pause: SWEEP_PAUSE_MIN,
             comparisons: Comparisons::default(),
+            recoveries: BTreeMap::new(),
         };
         let mut errors = host.review(node);
         // One damaged group must not keep the others down. If all fail, the cause is common to
@@ -122,6 +124,8 @@ struct Host {
     /// The pause that follows its next failure.
     sweep_pause: Duration,
     comparisons: Comparisons,
+    /// For each stored group, the recoveries in the last map that has placed it on this node.
+    recoveries: BTreeMap<GroupId, RecoveryHistory>,
 }
 
 #[derive(Default)]
@@ -188,6 +192,7 @@ impl Host {
             return Ok(());
         }
 
+        self.recoveries.insert(id, map.history());
         let replica = self.replicas.entry(id).or_default();
         let status = group.as_ref().and_then(|group| group.status().cluster);
 
@@ -241,16 +246,25 @@ impl Host {
         Ok(())
     }
 
-    /// Closes and deletes the replicas that the map no longer lists. Returns false after an error.
+    /// Closes the replicas that the map no longer lists, and deletes them or sets them aside.
+    /// Returns false after an error.
     fn sweep(&mut self, node: &Node, map: &ClusterMap) -> bool {
         let listed = stored_groups(node);
         let mut has_succeeded = listed.is_ok();
         let mut stored: BTreeSet<GroupId> = self.replicas.keys().copied().collect();
         stored.extend(listed.unwrap_or_default());
+        self.recoveries.retain(|id, _| stored.contains(id));
 
         let is_staying = map.nodes.get(&node.id()).is_some_and(|own| !own.is_draining);
         let mut unconfirmed = stored.len();
-        for id in stored.into_iter().filter(|id| !map.hosts(*id, node.id())) {
+        let mut has_missed_recovery = false;
+        let mut unverifiable = Vec::new();
+
+        // The replicas of deleted groups come last, because they depend on the others' results.
+        let removed = stored.into_iter().filter(|id| !map.hosts(*id, node.id()));
+        let (of_existing, of_deleted): (Vec<_>, Vec<_>) =
+            removed.partition(|id| map.groups.contains_key(id));
+        for id in of_existing.into_iter().chain(of_deleted) {
             // A directory without a readable identity is left for the operator to examine.
             // The error may be temporary, though, so the identity is read again later.
             let identity = stored_id(node, id);
@@ -272,11 +286,20 @@ impl Host {
             // Open files would keep their space, and Windows could not delete them.
             node.forget_if_closed(id);
 
-            match self.compare(node, map, id) {
-                Ok(Comparison::Covered | Comparison::Unverifiable) if is_staying => {
-                    has_succeeded &= delete(node, map, id);
-                }
+            let comparison = if map.groups.contains_key(&id) {
+                self.compare(node, map, id)
+            } else {
+                Ok(self.judge_deleted_group(map, id, has_missed_recovery))
+            };
+            match comparison {
+                // The replica may have found a conflict itself while it was being closed.
+                Ok(_) if node.fenced().is_some() => {}
+                Ok(Comparison::Covered) if is_staying => has_succeeded &= delete(node, map, id),
                 Ok(Comparison::Covered) => unconfirmed -= 1,
+                Ok(Comparison::Unverifiable) if is_staying => {
+                    has_missed_recovery |= map.groups.contains_key(&id);
+                    unverifiable.push(id);
+                }
                 Ok(_) => {}
                 Err(error) => {
                     tracing::warn!(
@@ -289,7 +312,13 @@ impl Host {
             }
         }
 
-        if has_succeeded && !is_staying && unconfirmed == 0 && !has_set_aside(node) {
+        // A replica that is set aside is not compared again. Those of deleted groups therefore go
+        // first, or a crash in between would lose the reason to keep them.
+        has_succeeded &= unverifiable.into_iter().rev().all(|id| keep_aside(node, id));
+
+        let has_none_aside =
+            || disk::set_aside_replicas(node.dir()).is_ok_and(|all| all.is_empty());
+        if has_succeeded && !is_staying && unconfirmed == 0 && has_none_aside() {
             node.inner.redundant_in.store(map.version, Ordering::Relaxed);
         }
         if let Err(error) = finish_deletions(node.dir()) {
@@ -303,7 +332,7 @@ impl Host {
     /// committed.
     fn compare(&mut self, node: &Node, map: &ClusterMap, id: GroupId) -> Result<Comparison> {
         let disk = disk(node)?;
-        if map.groups.contains_key(&id) && has_lost_commit_point(&*disk, node.dir(), id)? {
+        if has_lost_commit_point(&*disk, node.dir(), id)? {
             tracing::warn!(
                 group = id.0,
                 "a removed replica is kept, because it cannot be compared with its group: its file \
@@ -312,10 +341,28 @@ impl Host {
             return Ok(Comparison::Unknown);
         }
         let point = stored_commit_point(&*disk, node.dir(), id)?;
+        Ok(self.comparisons.compare(node, map, id, point))
+    }
 
-        // The replica may have found a conflict itself while it was being closed.
-        let comparison = self.comparisons.compare(node, map, id, point);
-        Ok(if node.fenced().is_none() { comparison } else { Comparison::Unknown })
+    /// Stands in for the comparison of a replica whose group has been deleted, and cannot be asked.
+    ///
+    /// The planner dissolves the groups that a lost node has led, so that node may have the only
+    /// copy of their last writes. The evidence of that is a recovery of the map, or the result for
+    /// another replica, which can also be a conflict that fences the node.
+    fn judge_deleted_group(
+        &self,
+        map: &ClusterMap,
+        id: GroupId,
+        has_missed_recovery: bool,
+    ) -> Comparison {
+        let known = self.recoveries.get(&id).copied().unwrap_or_default();
+        if has_missed_recovery || known != map.history() {
+            Comparison::Unverifiable
+        } else if self.comparisons.is_pending() {
+            Comparison::Unknown
+        } else {
+            Comparison::Covered
+        }
     }
 }
 
@@ -332,15 +379,6 @@ pub(super) fn stored_groups(node: &Node) -> Result<Vec<GroupId>> {
     listed.map_err(|error| Error::Storage(error.into()))
 }
 
-/// Whether the node may have directories named `ID.aside-N`, which are never compared.
-fn has_set_aside(node: &Node) -> bool {
-    let groups = GroupId::parent_dir(node.dir());
-    match disk::open_plain(node.dir()).and_then(|disk| disk.list(&groups)) {
-        Ok(names) => names.iter().any(|name| name.contains(".aside-")),
-        Err(error) => !error.is_not_found(),
-    }
-}
-
 /// The cluster and the replica to which a group's directory belongs.
 fn stored_id(node: &Node, group: GroupId) -> Result<Option<(u64, ReplicaId)>> {
     Ok(stored_replica(&*disk(node)?, node.dir(), group)?)
@@ -348,6 +386,21 @@ fn stored_id(node: &Node, group: GroupId) -> Result<Option<(u64, ReplicaId)>> {
 
 fn disk(node: &Node) -> Result<Arc<dyn Disk>> {
     lock(&node.inner.storage).disk.clone().ok_or(Error::Refused(crate::Refusal::Closed))
+}
+
+/// Sets aside a removed replica that may have the only copy of acknowledged writes. Returns whether
+/// it has succeeded.
+fn keep_aside(node: &Node, group: GroupId) -> bool {
+    let kept = disk(node).and_then(|disk| Ok(set_aside(&*disk, node.dir(), group)?));
+    match &kept {
+        Ok(path) => tracing::warn!(
+            group = group.0,
+            kept_in = %path.display(),
+            "a removed replica is kept, because it may have writes that the cluster lacks"
+        ),
+        Err(error) => tracing::warn!(group = group.0, %error, "cannot set a removed replica aside"),
+    }
+    kept.is_ok()
 }
 
 /// Deletes a group's directory. It is first renamed durably to `ID.deleted`. A crash during the

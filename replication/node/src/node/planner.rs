@@ -157,7 +157,7 @@ async fn run(node: Weak<Inner>) {
 
 async fn apply_steps(node: &Node, seen: &Observations) {
     for _ in 0..CYCLE_STEPS_MAX {
-        let Some(map) = node.map() else { return };
+        let Some(map) = node.map().filter(|map| !awaits_choice(node, map)) else { return };
         let groups_per_node = map.balancing.groups_per_node.into();
         let Some(step) = next_step(&map, seen, groups_per_node) else { return };
 
@@ -168,6 +168,13 @@ async fn apply_steps(node: &Node, seen: &Observations) {
             return sleep(IDLE_INTERVAL).await;
         }
     }
+}
+
+/// Whether an operator has yet to choose between two histories of a group. The planner then does
+/// nothing, because the fenced node's history cannot continue once its replica has been replaced or
+/// its slots have moved. Removing that node chooses the other history.
+fn awaits_choice(node: &Node, map: &ClusterMap) -> bool {
+    node.diverged().keys().any(|id| map.nodes.get(id).is_some_and(|fenced| !fenced.is_draining))
 }
 
 /// The node that should run the planner: the one with the lowest id that is not down. Draining

@@ -121,7 +121,7 @@ pub enum Comparison {
     Unknown,
     /// The replica belongs to another history, in which the entry has at least this term.
     Differs(Term),
-    /// An operator has given the entry up in a recovery of the group, or it is too old to compare.
+    /// The group has been recovered since that entry, or the entry is too old to compare.
     Unverifiable,
 }
 
@@ -403,17 +403,12 @@ pub(crate) fn commits_other_entry(core: &Core, envelope: &Envelope) -> bool {
 /// result tells whether that replica's directory may hold committed entries which the group lacks.
 pub(crate) fn compare(core: &Core, other: CommitPoint) -> Comparison {
     // A gap this large means that the group was rebuilt from a seed, which gives up entries on
-    // purpose. If the other replica is the one with the higher term, this one is out of date.
+    // purpose. Having the commit point then proves nothing, because the other replica can have
+    // later entries that were acknowledged. If it has the higher term, this one is out of date.
     let term = core.consensus.term();
     let start = TermStart { first: Index(other.index), term: other.term, mark: other.mark };
     if term.0.abs_diff(other.term.0) > SEED_TERM_GAP / 2 {
-        return if term < other.term {
-            Comparison::Unknown
-        } else if committed_up_to(core, start.first) == Some(other) {
-            Comparison::Covered
-        } else {
-            Comparison::Unverifiable
-        };
+        return if term < other.term { Comparison::Unknown } else { Comparison::Unverifiable };
     }
 
     if has_other_mark(core.log().terms(), start) {
@@ -506,7 +501,7 @@ mod tests {
         // Regression: after a recovery, even the entries that it had given up counted as covered.
         core.consensus.raise_term(Term(SEED_TERM_GAP));
         let given_up = CommitPoint { index: own.index + 1, ..own };
-        assert_eq!(compare(core, own), Comparison::Covered);
+        assert_eq!(compare(core, own), Comparison::Unverifiable);
         assert_eq!(compare(core, given_up), Comparison::Unverifiable);
     }
 }

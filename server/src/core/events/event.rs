@@ -528,6 +528,10 @@ fn advice_for_check(check: &str) -> Option<&'static str> {
         "backup-space" => "Enlarge the backup target or its quota, or delete other files there.",
         "durability" => "A crash loses acknowledged writes. Set `durability disk` if they matter.",
         "memory" => "Lower `maxmemory`, which does not limit the data, or add memory.",
+        "set-aside" => {
+            "Move `groups/*.aside-*` out of its data directory, and keep them until you know that \
+             no write is missing. No restart is needed."
+        }
         "udp" => "Open its peer port for UDP too. Heartbeats use TCP meanwhile.",
         _ => return None,
     })

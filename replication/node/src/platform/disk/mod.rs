@@ -113,6 +113,18 @@ pub fn mount_of(dir: &Path) -> Option<Mount> {
     }
 }
 
+/// Returns the sorted names of the replicas that the node in `dir` has renamed to `ID.aside-N`.
+pub fn set_aside_replicas(dir: &Path) -> Result<Vec<String>> {
+    let mut names = match open_plain(dir)?.list(&GroupId::parent_dir(dir)) {
+        Err(error) if error.is_not_found() => return Ok(Vec::new()),
+        names => names?,
+    };
+
+    names.retain(|name| name.contains(".aside-"));
+    names.sort_unstable();
+    Ok(names)
+}
+
 /// Returns the groups that have a directory in `dir`, in ascending order.
 ///
 /// An error must not pass for an empty list: a node without groups may found a new cluster, and a
