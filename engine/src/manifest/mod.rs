@@ -21,6 +21,8 @@
 //!   is resumed or reopened.
 //! - After a failed append, it is unknown whether the edit is in the file. The caller must keep the
 //!   files that it names until another manifest is in use.
+//! - Failed attempts to start a new manifest do not pile up files. The next attempt removes an
+//!   incomplete file. It reuses a complete one, which must stay because `CURRENT` may name it.
 //! - Records that are read on opening may not be durable, because a killed process leaves unsynced
 //!   data in the page cache. If the manifest has appended edits or a torn tail, opening therefore
 //!   writes a new one before it removes any file. On a full disk, the new manifest and the removals
@@ -109,6 +111,16 @@ enum Health {
     Failed(strandline_wal::Error),
 }
 
+/// A new manifest file that is complete and durable.
+#[derive(Debug)]
+struct Base {
+    number: u64,
+    file: Arc<dyn File>,
+    bytes: Vec<u8>,
+    /// The sequence number of the first record after the base.
+    next_sequence: u64,
+}
+
 /// The manifest in use.
 #[derive(Debug)]
 pub(crate) struct Manifest {
@@ -131,6 +143,10 @@ pub(crate) struct Manifest {
     /// The result of applying all edits.
     contents: Contents,
     health: Health,
+    /// The numbers of the files that `CURRENT` cannot name, and that have not been removed yet.
+    unused: Vec<u64>,
+    /// The new files to which `CURRENT` could not be switched. It may name any of them.
+    candidates: Vec<Base>,
     /// Whether the tree was opened without tables because it is corrupt. The files on disk must
     /// then be left alone until the first edit (invariant R17b).
     is_without_tables: bool,
@@ -176,6 +192,8 @@ impl Manifest {
             durable: 0,
             contents,
             health: Health::Retired,
+            unused: Vec::new(),
+            candidates: Vec::new(),
             is_without_tables: true,
         }
     }
@@ -345,19 +363,17 @@ impl Manifest {
         // Retire the old file first. Once `CURRENT` has been touched, a power cut may leave it
         // naming either file.
         self.health = Health::Retired;
-        let number = self.next_number;
-        self.next_number += 1;
+        let base = self.switch_to_base().inspect_err(|error| self.fail(error))?;
 
-        let (bytes, next_sequence) = encode_base(&self.contents, number, self.next_sequence);
-        let file = self.write_base(number, &bytes).inspect_err(|error| self.fail(error))?;
-        // `CURRENT` durably names the new file, so no power cut can need the old one again. If
-        // removal fails, the next opening removes it as an orphan.
+        // `CURRENT` durably names the new file, so no power cut can need the old ones again.
         if self.number != NO_FILE {
-            let _ = self.disk.remove(&self.path());
+            self.unused.push(self.number);
         }
+        self.unused.extend(self.candidates.drain(..).map(|candidate| candidate.number));
+        self.remove_unused();
 
-        self.file = Some(file);
-        self.start_at(number, bytes.len(), next_sequence);
+        self.file = Some(base.file);
+        self.start_at(base.number, base.bytes.len(), base.next_sequence);
         self.health = Health::Ready;
         Ok(())
     }
@@ -371,19 +387,50 @@ impl Manifest {
         self.durable = next_sequence - 1;
     }
 
-    fn write_base(&self, number: u64, bytes: &[u8]) -> Result<Arc<dyn File>> {
+    /// Makes `CURRENT` name a file whose base holds the contents.
+    fn switch_to_base(&mut self) -> Result<Base> {
+        let is_up_to_date = |base: &mut Base| {
+            base.bytes == encode_base(&self.contents, base.number, self.next_sequence).0
+        };
+        let base = match self.candidates.pop_if(is_up_to_date) {
+            Some(base) => base,
+            None => self.write_base()?,
+        };
+
+        let current = encode_current(base.number);
+        if let Err(error) = replace_file(&*self.disk, &self.dir.join(CURRENT), current.as_bytes()) {
+            self.candidates.push(base);
+            return Err(error.into());
+        }
+        Ok(base)
+    }
+
+    /// Writes the contents to a new file.
+    fn write_base(&mut self) -> Result<Base> {
+        self.remove_unused();
+        let number = self.next_number;
+        self.next_number += 1;
+        let (bytes, next_sequence) = encode_base(&self.contents, number, self.next_sequence);
+
         // The file and its directory entry must be durable before `CURRENT` names it. Otherwise a
         // power cut could leave `CURRENT` naming a missing or incomplete manifest.
-        let path = self.dir.join(manifest_name(number));
-        let file = self.disk.open(&path, OpenMode::Create)?;
-        file.write_at(bytes, 0)?;
+        let file = self.disk.open(&self.dir.join(manifest_name(number)), OpenMode::Create)?;
+        self.unused.push(number);
+        file.write_at(&bytes, 0)?;
         file.sync()?;
         if !canary!("wal/no-directory-sync-after-create") {
             self.disk.sync_dir(&self.dir)?;
         }
-        let current = encode_current(number);
-        replace_file(&*self.disk, &self.dir.join(CURRENT), current.as_bytes())?;
-        Ok(file)
+        self.unused.retain(|unused| *unused != number);
+        Ok(Base { number, file, bytes, next_sequence })
+    }
+
+    /// A file that cannot be removed is left for the next call, or for the next opening.
+    fn remove_unused(&mut self) {
+        self.unused.retain(|number| {
+            let removed = self.disk.remove(&self.dir.join(manifest_name(*number)));
+            removed.is_err_and(|error| !error.is_not_found())
+        });
     }
 }
 

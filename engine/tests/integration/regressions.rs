@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use strandline_disk::simulated::{Random, SimulatedDisk, Survival};
-use strandline_engine::{Engine, Worked, with_reserve};
+use strandline_engine::{Engine, Error, Worked, with_reserve};
 
 use crate::common::{DIR, KEYSPACE, defaults, files, open, options, work};
 
@@ -133,5 +133,39 @@ fn deleted_data_is_reclaimed() {
             let found = engine.get(KEYSPACE, &number.to_le_bytes()).unwrap();
             assert_eq!(found.is_some(), is_kept(number), "{number}");
         }
+    }
+}
+
+/// Each failed attempt to replace a failed manifest left a file until the store was reopened.
+#[test]
+fn failed_attempts_to_resume_do_not_pile_up_manifests() {
+    let with_failed_manifest = |start| {
+        let disk = SimulatedDisk::new(1);
+        let engine = open(&disk, &options()).unwrap();
+        engine.put(KEYSPACE, b"key", b"value").unwrap();
+        disk.fail_writes_from(disk.operations() + start, u64::MAX);
+        engine.flush().unwrap_err();
+        let has_failed = matches!(engine.flush(), Err(Error::ReadOnly { .. }));
+        has_failed.then_some((disk, engine))
+    };
+
+    // The outage returns at each operation of an attempt in turn.
+    for start in 0..20 {
+        let (disk, engine) = (0..).find_map(with_failed_manifest).unwrap();
+        for seed in 0..10 {
+            disk.clear_faults();
+            disk.fail_writes_from(disk.operations() + start, u64::MAX);
+            let _ = engine.resume();
+            assert!(files(&disk, "MANIFEST").len() <= 3, "at operation {start}");
+
+            let copy = disk.fork(seed);
+            copy.power_cut();
+            copy.clear_faults();
+            assert!(open(&copy, &options()).unwrap().get(KEYSPACE, b"key").unwrap().is_some());
+        }
+
+        disk.clear_faults();
+        engine.resume().unwrap();
+        engine.flush().unwrap();
     }
 }
