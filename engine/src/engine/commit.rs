@@ -262,6 +262,60 @@ impl Committer {
         notify_failure(&mut *applier.machine, error);
     }
 
+    /// Returns whether the store is running, or has stopped in a way that
+    /// [`resume`](Self::resume) can end.
+    pub(crate) fn can_resume(&self) -> bool {
+        if self.check().is_ok() {
+            return true;
+        }
+        let applier = self.lock();
+        applier.failed.is_none() || applier.has_failed_to_read()
+    }
+
+    /// Continues after an I/O error in reading the WAL, and applies the durable entries. `relieve`
+    /// is used as in [`apply_durable`](Committer::apply_durable).
+    ///
+    /// The store stays stopped until all of them are applied. Otherwise a writer whose entry is
+    /// durable could take it for applied.
+    pub(crate) fn resume(&self, wal: &Wal, relieve: &mut dyn FnMut()) -> Result<()> {
+        if !self.lock().has_failed_to_read() {
+            return self.check();
+        }
+
+        // Every writer of a stopped store takes the applier's lock, and a failing disk can be very
+        // slow. So the entries are read without that lock.
+        self.restart_reader(wal);
+        let mut reader = wal.reader(Lsn(self.tree.applied().0 + 1));
+        let mut unfinished = None;
+        loop {
+            reader.skip_to(Lsn(self.tree.applied().0 + 1));
+            let records = unfinished.map_or_else(|| reader.next_records(), |rest| Ok(Some(rest)));
+
+            let mut applier = self.lock();
+            if !applier.has_failed_to_read() {
+                return applier.check();
+            }
+            let applied = records.map_err(Error::from).and_then(|records| {
+                applier.unfinished = records;
+                applier.apply_some(&self.tree)
+            });
+            match applied {
+                Ok(true) => unfinished = applier.unfinished.take(),
+                Ok(false) => {
+                    applier.failed = None;
+                    self.has_failed.store(false, Ordering::Release);
+                    return Ok(());
+                }
+                Err(error) => {
+                    self.fail(&mut applier, error);
+                    return applier.check();
+                }
+            }
+            drop(applier);
+            relieve();
+        }
+    }
+
     /// Replaces the tree's state and the state machine's state with a checkpoint.
     pub(crate) fn install(&self, install: &CheckpointInstall) -> Result<()> {
         let mut applier = self.lock();
@@ -425,6 +479,15 @@ impl Committer {
 }
 
 impl Applier {
+    /// Whether an I/O error has stopped a standalone store between two entries, where it only reads
+    /// the WAL. An entry that fails midway cannot be repeated, because the state machine may have
+    /// changed.
+    fn has_failed_to_read(&self) -> bool {
+        self.limit == NO_LIMIT
+            && !self.is_mid_entry
+            && matches!(self.failed, Some(Error::Wal(strandline_wal::Error::Io { .. })))
+    }
+
     /// Whether a replica may apply its next entry now.
     fn may_continue(&self, tree: &Tree) -> bool {
         match &self.postponed {

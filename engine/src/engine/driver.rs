@@ -7,6 +7,7 @@
 
 use strandline_wal::Space;
 
+use super::Inner;
 use crate::{Engine, Error, Result};
 
 impl Engine {
@@ -34,7 +35,20 @@ impl Engine {
         self.inner.wal.stats().space == Space::Poisoned || self.inner.background.is_read_only()
     }
 
-    /// Continues after a [failed write](Engine::has_failed_write), if the disk works again.
+    /// Returns why tables cannot be written, while writes are rejected with [`Error::Stalled`] for
+    /// that reason. A full disk and corruption are reported elsewhere. This does no I/O.
+    pub fn stall_error(&self) -> Option<String> {
+        self.inner.background.stall_error()
+    }
+
+    /// Returns false if the store has stopped for good, because an entry is corrupt or has failed
+    /// while it was executed. Otherwise [`resume`](Engine::resume) succeeds once the disk works.
+    pub fn can_resume(&self) -> bool {
+        self.inner.committer.can_resume()
+    }
+
+    /// Continues after a [failed write](Engine::has_failed_write) or a failed read of the WAL, if
+    /// the disk works again.
     ///
     /// Unlike reopening, this discards nothing that is only in memory, and reads continue
     /// throughout. On return, every entry that was appended is durable, and a standalone store has
@@ -45,11 +59,16 @@ impl Engine {
     /// The same as [`Wal::resume`](strandline_wal::Wal::resume) and
     /// [`check_running`](Engine::check_running). The call may be repeated.
     pub fn resume(&self) -> Result<()> {
-        self.check_running()?;
+        if !self.can_resume() {
+            return self.check_running();
+        }
+
+        let Inner { wal, tree, committer, background, .. } = &*self.inner;
         // The WAL goes first, because it notices a directory that has been replaced.
-        self.stepped(self.inner.wal.resume())?;
-        self.inner.tree.resume()?;
-        self.inner.background.resume();
+        self.stepped(wal.resume())?;
+        tree.resume()?;
+        committer.resume(wal, &mut || background.relieve())?;
+        background.resume();
         self.check_running()
     }
 

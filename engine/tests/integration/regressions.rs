@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use strandline_disk::simulated::{Random, SimulatedDisk, Survival};
-use strandline_engine::{Engine, Error, Worked, with_reserve};
+use strandline_engine::{Batch, Durability, Engine, Error, Worked, with_reserve};
 
 use crate::common::{DIR, KEYSPACE, defaults, files, open, options, work};
 
@@ -168,4 +168,78 @@ fn failed_attempts_to_resume_do_not_pile_up_manifests() {
         engine.resume().unwrap();
         engine.flush().unwrap();
     }
+}
+
+/// The place of the read error in each segment. It lies within the first large entry.
+const UNREADABLE: u64 = 1 << 20;
+
+/// Returns a store that has stopped, because it cannot read the entries for `a` and `b` from its WAL.
+fn stopped_by_read_error(disk: &SimulatedDisk) -> Engine {
+    let mut options = defaults();
+    options.wal.depth = 2;
+    options.wal.segment_size = 8 << 20;
+    options.wal.segment_size_min = 8 << 20;
+    let engine = open(disk, &options).unwrap();
+    engine.put(KEYSPACE, b"earlier", b"value").unwrap();
+
+    // Both entries become durable together, and the WAL keeps only the second one in memory.
+    disk.set_stepped(true);
+    let [_, last] = [b"a", b"b"].map(|key| {
+        let mut batch = Batch::new();
+        batch.put(KEYSPACE, key, &vec![7; 3 << 20]).unwrap();
+        let index = engine.append(&[batch.as_entry()], Durability::Disk).unwrap();
+        engine.submit_due().unwrap();
+        index
+    });
+    let writes = disk.in_flight_ids();
+    assert_eq!(writes.len(), 2);
+    assert!(writes.into_iter().rev().all(|id| disk.complete_id(id)));
+    disk.set_stepped(false);
+
+    fail_reads(disk, u32::MAX);
+    assert!(matches!(engine.wait(last), Err(Error::Stopped { .. })));
+    engine
+}
+
+fn fail_reads(disk: &SimulatedDisk, count: u32) {
+    for path in files(disk, ".segment") {
+        disk.fail_reads(&path, UNREADABLE, count);
+    }
+}
+
+/// Returns whether the store has the keys `earlier`, `a` and `b`.
+fn visible_keys(engine: &Engine) -> [bool; 3] {
+    ["earlier", "a", "b"].map(|key| engine.get(KEYSPACE, key.as_bytes()).unwrap().is_some())
+}
+
+/// The store refused writes until it was reopened.
+#[test]
+fn a_store_resumes_after_a_read_error_of_its_log_has_passed() {
+    let disk = SimulatedDisk::new(1);
+    let engine = stopped_by_read_error(&disk);
+    assert!(engine.resume().is_err() && engine.can_resume());
+    assert!(matches!(engine.put(KEYSPACE, b"later", b"value"), Err(Error::Stopped { .. })));
+    assert_eq!(visible_keys(&engine), [true, false, false]);
+
+    fail_reads(&disk, 0);
+    engine.resume().unwrap();
+    assert_eq!(visible_keys(&engine), [true; 3]);
+    engine.put(KEYSPACE, b"later", b"value").unwrap();
+    engine.flush().unwrap();
+
+    disk.power_cut();
+    assert_eq!(visible_keys(&open(&disk, &defaults()).unwrap()), [true; 3]);
+}
+
+#[test]
+fn a_store_whose_unreadable_entry_turns_out_to_be_corrupt_stays_stopped_and_readable() {
+    let disk = SimulatedDisk::new(1);
+    let engine = stopped_by_read_error(&disk);
+    fail_reads(&disk, 0);
+    for path in files(&disk, ".segment") {
+        disk.flip_bit(&path, 8 * UNREADABLE);
+    }
+
+    assert!(engine.resume().is_err() && !engine.can_resume());
+    assert_eq!(visible_keys(&engine), [true, false, false]);
 }

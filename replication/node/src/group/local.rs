@@ -398,11 +398,11 @@ fn refusal(error: &Error) -> Refusal {
             "tables cannot be written ({reason}): nothing was written; writes resume when that is \
              repaired"
         )),
-        // If a corrupt table is the cause, replaying the entry will also fail at the next start.
+        // If the cause lasts, replaying the entry will also fail at the next start.
         Error::Stopped { reason } => Refusal::Storage(format!(
             "writes are refused, reads are served: an entry could not be applied: {reason}; nothing \
-             was written; do not restart, because the store may not open again; copy out the \
-             readable data first, then see `{} repair`",
+             was written; do not restart, because the store may not open again; if writes do not \
+             resume by themselves, copy out the readable data first, then see `{} repair`",
             strandline_disk::admin_program()
         )),
         // The advice of this error is for a program that has opened the log itself.

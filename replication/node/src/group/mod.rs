@@ -423,12 +423,12 @@ impl GroupHandle {
     }
 
     /// Whether a disk error has stopped a local group, so that [`resume`](Self::resume) may help. It
-    /// cannot if an entry could not be applied. A replicated group is reopened instead.
+    /// cannot if an entry is corrupt or has failed midway. A replicated group is reopened instead.
     pub fn can_resume(&self) -> bool {
         let db = self.engine();
         self.local().is_some_and(|local| !local.is_closed())
             && (self.failure().is_some() || db.has_failed_write())
-            && db.check_running().is_ok()
+            && db.can_resume()
     }
 
     /// Lets a local group take writes again after a disk error, and clears its
