@@ -1,6 +1,7 @@
 //! The replies that clients get when a simulated disk fills up, fails or stalls.
 
 use std::path::Path;
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,7 @@ use strandline_disk::{
     WriteQueue, WriterThreads,
 };
 use strandline_engine::EngineOptions;
+use strandline_redis::encoding::databases::Databases;
 use strandline_server::replicaof::store::StandaloneStore;
 use strandline_server::runtime::start::{RunningServer, start, start_with};
 use strandline_wal::{Result, Space};
@@ -33,16 +35,41 @@ fn node_with(
     start_with(config, |dir: &Path| Ok(StandaloneStore::open_on(disk, dir, options)?)).unwrap()
 }
 
+/// Holds up one operation of a disk.
+#[derive(Debug, Default)]
+struct Gate(Mutex<Option<(Sender<()>, Receiver<()>)>>);
+
+impl Gate {
+    /// Holds up the next operation until the sender is dropped. The receiver reports its arrival.
+    fn close(&self) -> (Receiver<()>, Sender<()>) {
+        let [(arrive, arrived), (release, released)] = [channel(), channel()];
+        *self.0.lock().unwrap() = Some((arrive, released));
+        (arrived, release)
+    }
+
+    fn pass(&self) {
+        let Some((arrive, released)) = self.0.lock().unwrap().take() else { return };
+        arrive.send(()).unwrap();
+        let _ = released.recv();
+    }
+}
+
 /// A disk on which the writes of the log block while `stalled` is true.
 #[derive(Debug)]
 struct StallingDisk {
     inner: Arc<SimulatedDisk>,
     stalled: Arc<(Mutex<bool>, Condvar)>,
+    /// Holds up a listing of a directory on the thread that is named `resume`.
+    listing: Gate,
 }
 
 impl StallingDisk {
     fn new(seed: u64) -> Arc<Self> {
-        Arc::new(Self { inner: SimulatedDisk::new(seed), stalled: Arc::default() })
+        Arc::new(Self {
+            inner: SimulatedDisk::new(seed),
+            stalled: Arc::default(),
+            listing: Gate::default(),
+        })
     }
 
     fn set_stalled(&self, is_stalled: bool) {
@@ -73,6 +100,9 @@ impl Disk for StallingDisk {
         self.inner.create_dir_all(dir)
     }
     fn list(&self, dir: &Path) -> Result<Vec<String>> {
+        if std::thread::current().name() == Some("resume") {
+            self.listing.pass();
+        }
         self.inner.list(dir)
     }
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
@@ -228,6 +258,73 @@ fn later_requests_see_a_write_that_takes_effect_when_the_store_resumes() {
     });
 
     watches.transact(&["set a 0"]);
+    assert_eq!(client.ask("get a"), "3");
+    node.finish().unwrap();
+}
+
+/// Regression: the directory showed the swap of a transaction whose rows were not visible yet.
+#[test]
+fn a_reader_sees_no_half_of_a_transaction_that_takes_effect_when_the_store_resumes() {
+    let disk = StallingDisk::new(1);
+    let node = node(disk.clone(), &[]);
+    let store = node.server().main_store().unwrap();
+    let mut client = connect(&node);
+    client.run(&["set a 1"]);
+    begin_outage(&disk.inner);
+    assert_has(client.transact(&["swapdb 0 1", "set a 2"]), "UNKNOWN");
+
+    disk.set_stalled(true);
+    disk.inner.clear_faults();
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert!(resume(&node)));
+        await_true("the log runs", || store.engine().log().stats().space == Space::Normal);
+
+        // The state machine takes this step just before the rows become visible.
+        let mut swapped = Databases::default();
+        swapped.swap(0, 1);
+        store.redis().directory.publish_moves(&swapped);
+        client.send("keys *");
+        std::thread::sleep(Duration::from_millis(200));
+        disk.set_stalled(false);
+        assert_has(client.reply(), "a");
+    });
+    node.finish().unwrap();
+}
+
+/// Regression: the end of the attempt cleared the new failure together with the old one.
+#[test]
+fn a_log_that_stops_again_while_the_store_resumes_keeps_its_failure() {
+    let disk = StallingDisk::new(1);
+    let mut options = EngineOptions::default();
+    // The paused attempt keeps the log from creating segments.
+    options.wal.preallocated_segments = 6;
+    let node = node_with(disk.clone(), options, &[]);
+    let store = node.server().main_store().unwrap();
+    let mut client = connect(&node);
+    client.run(&["set a 1"]);
+    let is_segment = |path: &Path| path.extension().is_some_and(|extension| extension == "segment");
+    let segments = || disk.inner.files().iter().filter(|file| is_segment(&file.path)).count();
+    await_true("the log has spare segments", || segments() > 6);
+    begin_outage(&disk.inner);
+    client.check(&[("set a 2", "-UNKNOWN")]);
+
+    // The log lists its directory as the last step of resuming.
+    disk.inner.clear_faults();
+    std::thread::scope(|scope| {
+        let (arrived, release) = disk.listing.close();
+        let thread = std::thread::Builder::new().name("resume".into());
+        let attempt = thread.spawn_scoped(scope, || resume(&node)).unwrap();
+        arrived.recv().unwrap();
+
+        begin_outage(&disk.inner);
+        client.check(&[("set a 3", "-UNKNOWN")]);
+        await_true("the log stops", || store.engine().log().stats().space == Space::Poisoned);
+        drop(release);
+        assert!(!attempt.join().unwrap() && store.group().failure().is_some());
+    });
+
+    disk.inner.clear_faults();
+    assert!(resume(&node));
     assert_eq!(client.ask("get a"), "3");
     node.finish().unwrap();
 }
