@@ -15,8 +15,9 @@ use std::time::Duration;
 
 use strandline_engine::{Engine, Index, Result};
 use strandline_node::backoff::Backoff;
+use strandline_node::platform::channel::{self, Receiver, TryRecvError};
 use strandline_node::platform::clock::{self, Instant};
-use strandline_node::platform::thread;
+use strandline_node::platform::{disk, thread};
 use strandline_redis::executor::expiry::{ActiveExpiry, Due};
 use strandline_replication::{MemberRole, PeerStatus};
 use strandline_wal::Space;
@@ -167,6 +168,9 @@ pub fn run(server: &Arc<Server>) {
         }
     }
 
+    for duties in all {
+        duties.resumption.wait();
+    }
     // This is the last chance for the writes that were acknowledged from memory.
     for store in server.stores().iter().filter(|store| store.group().can_resume()) {
         store.resume();
@@ -206,6 +210,42 @@ fn rest_after(store: &Store, slices: Option<u16>, elapsed: Duration) -> Duration
     }
 }
 
+/// The attempts to resume a store that a disk error has stopped. They run one at a time on the
+/// threads for disk reads, because they last for as long as the disk hangs.
+#[derive(Default)]
+struct Resumption {
+    backoff: Backoff,
+    /// The running attempt, which disconnects this channel when it ends.
+    attempt: Option<Receiver<()>>,
+}
+
+impl Resumption {
+    /// Starts an attempt if one is due.
+    fn check(&mut self, store: &Arc<Store>) {
+        let has_ended = |end: &mut Receiver<()>| end.try_recv() != Err(TryRecvError::Empty);
+        if self.attempt.take_if(has_ended).is_some() {
+            self.backoff.note_attempt();
+        }
+
+        if self.attempt.is_none() && store.group().can_resume() && self.backoff.is_due() {
+            let (running, end) = channel::bounded(1);
+            self.attempt = Some(end);
+            let store = store.clone();
+            disk::spawn_read(move || {
+                store.resume();
+                drop((store, running));
+            });
+        }
+    }
+
+    /// Waits until no attempt is running.
+    fn wait(self) {
+        if let Some(end) = self.attempt {
+            let _ = end.recv();
+        }
+    }
+}
+
 /// The housekeeping of one store.
 struct Duties {
     store: Arc<Store>,
@@ -226,8 +266,7 @@ struct Duties {
     asked: Index,
     /// The store's number of scrub passes when the replication state was last scrubbed.
     scrub_passes: u64,
-    /// Decides when a store that a disk error has stopped is resumed.
-    backoff: Backoff,
+    resumption: Resumption,
 }
 
 impl Duties {
@@ -247,7 +286,7 @@ impl Duties {
             synced: now,
             asked: Index(u64::MAX),
             scrub_passes: 0,
-            backoff: Backoff::default(),
+            resumption: Resumption::default(),
         }
     }
 
@@ -268,10 +307,7 @@ impl Duties {
 
     /// Performs one iteration, and returns the deletions that are due.
     fn perform(&mut self, server: &Server) -> Vec<Due> {
-        if self.store.group().can_resume() && self.backoff.is_due() {
-            self.store.resume();
-            self.backoff.note_attempt();
-        }
+        self.resumption.check(&self.store);
 
         let kept_max = server.config().retention_bytes_max;
         if let Some(store) = server.replicaof.store() {

@@ -329,6 +329,31 @@ fn a_log_that_stops_again_while_the_store_resumes_keeps_its_failure() {
     node.finish().unwrap();
 }
 
+/// Regression: the attempt ran on the thread for housekeeping.
+#[test]
+#[ignore = "slow"]
+fn housekeeping_continues_while_an_attempt_to_resume_hangs() {
+    let disk = StallingDisk::new(1);
+    let node = node(disk.clone(), &[]);
+    let store = node.server().main_store().unwrap();
+    let mut client = connect(&node);
+    client.run(&["set a 1"]);
+    begin_outage(&disk.inner);
+    client.check(&[("set a 2", "-UNKNOWN")]);
+
+    disk.set_stalled(true);
+    disk.inner.clear_faults();
+    await_true("the log runs", || store.engine().log().stats().space == Space::Normal);
+    for _ in 0..2 {
+        let (_, measured) = store.deletions();
+        await_true("the backlogs are measured", || store.deletions().1 > measured);
+    }
+
+    disk.set_stalled(false);
+    client.await_answer("set a 3", "OK");
+    node.finish().unwrap();
+}
+
 #[test]
 #[ignore = "slow"]
 fn a_blocked_client_gets_an_element_that_arrives_when_the_store_resumes() {
