@@ -13,6 +13,10 @@ pub use crate::encoding::malformed;
 pub const THROTTLED: &str =
     "THROTTLED retry_in_ms=50 reason=too many writes are in flight; the command was not executed";
 
+/// The reply to a write that a hung disk has kept from starting.
+pub const DISK_HUNG: &str = "THROTTLED retry_in_ms=1000 reason=the disk does not complete writes; \
+                             the command was not executed; check the disk that STATUS names";
+
 /// The reply to a write when the disk is full.
 pub const DISK_FULL: &str = "MISCONF the disk is full; nothing was written; delete keys or free \
                              space, and writes resume; if the disk shows free space, see STATUS";

@@ -11,6 +11,7 @@ use strandline_redis::acl::{Denied, Selected};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::commands::{BlockingRequest, Command, Handler, Trait, table};
 use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::error::DISK_HUNG;
 use strandline_redis::executor::{self, OPCODE_COMMAND, OPCODE_WATCH, Stop, take_written};
 use strandline_redis::request::Envelope;
 use strandline_redis::resp::Args;
@@ -28,7 +29,7 @@ use crate::core::CommandId;
 use crate::core::memory::NO_ROOM;
 use crate::core::routing::{Miss, UNKNOWN};
 use crate::core::scripts::NO_SCRIPT;
-use crate::core::stores::{Flight, Turn};
+use crate::core::stores::{Fault, Flight, Turn};
 use crate::peers::Retry;
 use crate::proxy::{PUBLISHED, Stamp, encode_error};
 
@@ -504,6 +505,8 @@ impl Connection {
         let count = delivery.as_ref().map_or(usize::MAX, |delivery| delivery.position);
         // Reads continue while a disk is full or has failed, or too few replicas are in sync.
         let can_read = self.server.role.can_read_after(failure);
+        let is_due_to_disk =
+            *failure == Failure::Refused(Refusal::Overloaded) && self.is_disk_hung();
 
         for _ in 0..count.min(self.batch.roles().count()) {
             // A read that has found its slot closed may have handed the whole batch over.
@@ -518,6 +521,7 @@ impl Connection {
             match (self.batch.first_role(), failure) {
                 (Role::Read, _) if can_read => self.read_first().await,
                 (Role::MaybePublished, _) => self.fail_as_unknown(),
+                (_, Failure::Refused(_)) if is_due_to_disk => self.fail_first(DISK_HUNG),
                 (_, Failure::Refused(refusal)) => {
                     let text = self.server.fit_advice(Miss::from(refusal).text);
                     self.fail_first(&text);
@@ -580,6 +584,12 @@ impl Connection {
         let (taken, flight) = window.enter(len, deadline, self.server.job_timeout()).await?;
         *turn = Some(taken);
         Some(flight)
+    }
+
+    /// Whether writes pile up because this node's disk completes none.
+    fn is_disk_hung(&self) -> bool {
+        self.state.route.store().fitness().fault() == Some(Fault::HungDisk)
+            || self.server.monitor.observed().service.is_hung
     }
 
     /// Proposes the batch, and returns the outcome with the wait of its blocking commands. A large

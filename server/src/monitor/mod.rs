@@ -214,8 +214,13 @@ fn report_mode(monitor: &Monitor, snapshot: &Snapshot, debounce: &mut mode::Debo
     let previous = snapshot.own().mode;
     let node = snapshot.node_id;
     let event = |previous| Event::ModeChanged { node, mode, previous, cause: cause.into() };
-    if debounce.is_due(previous, mode) {
+    let has_changed = debounce.is_due(previous, mode);
+    // The cause can change within a mode, as when a slow disk turns out to be hung.
+    if has_changed || mode == previous {
         monitor.observed().mode = (mode, cause.into());
+    }
+
+    if has_changed {
         monitor.core.events.emit(event(previous));
     } else if mode != Mode::Shedding {
         // This node may have been shedding when it last stopped.

@@ -25,6 +25,7 @@ pub(super) fn current(monitor: &Monitor, snapshot: &Snapshot) -> (Mode, &'static
     let lacks_leader =
         own.replicas.iter().any(|replica| replica.leader.is_none() && replica.committed > 0);
     let lacks_primary = own.primary.as_ref().is_some_and(|link| link.state == "offline");
+    let is_hung = monitor.observed().service.is_hung;
     let is_shedding = monitor.overload.is_shedding();
     let is_congested =
         monitor.core.in_flight.available_permits() < monitor.core.permits as usize / 8;
@@ -38,7 +39,8 @@ pub(super) fn current(monitor: &Monitor, snapshot: &Snapshot) -> (Mode, &'static
         (lacks_replicas, Mode::ReadOnly, "fewer than min-replicas-to-write are connected"),
         (lacks_leader, Mode::StaleReads, "no majority is reachable"),
         (lacks_in_sync, Mode::ReadOnly, "fewer than min-in-sync replicas are in sync"),
-        (lacks_primary, Mode::StaleReads, "the primary is unreachable"),
+        (lacks_primary, Mode::StaleReads, "it does not follow its primary"),
+        (is_hung, Mode::SlowingWrites, "the disk does not complete writes"),
         (own.slow_sync_ms.is_some(), Mode::SlowingWrites, "the disk is slow"),
         (is_congested, Mode::SlowingWrites, "pending writes have reached in-flight-bytes-max"),
     ];

@@ -404,17 +404,24 @@ fn a_store_stays_stopped_and_readable_until_its_own_directory_is_back() {
 #[ignore = "slow"]
 fn all_is_not_well_while_the_disk_hangs() {
     let disk = StallingDisk::new(1);
-    let node = node(disk.clone(), &[]);
+    let node = node(disk.clone(), &[("write-timeout-ms", "1000")]);
     let mut client = connect(&node);
-    assert_eq!(client.ask("set a 1"), "OK");
+    client.await_answer("set a 1", "OK");
 
     disk.set_stalled(true);
     let mut writer = connect(&node);
     writer.send("set a 2");
     client.await_word("status", "the disk of this node does not complete writes");
+    assert_has(writer.reply(), "-UNKNOWN");
+    assert_has(writer.ask("set a 3"), "reason=the disk does not complete writes;");
+    client.await_word("info strandline", "the disk does not complete writes");
+    client.await_word(
+        "status",
+        r#""severity":"critical","description":"this server is at risk: its disk"#,
+    );
 
     disk.set_stalled(false);
-    client.await_reply("status", |status| !status.contains("does not complete writes"));
+    client.await_reply("status", |status| !status.contains("node does not complete writes"));
     node.finish().unwrap();
 }
 
