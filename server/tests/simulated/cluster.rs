@@ -137,6 +137,14 @@ impl Machine {
     pub(crate) fn free_disk(&self) {
         self.disk.set_capacity(self.capacity);
     }
+
+    pub(crate) fn fail_disk(&self) {
+        self.disk.fail_writes_from(0, u64::MAX);
+    }
+
+    pub(crate) fn mend_disk(&self) {
+        self.disk.clear_faults();
+    }
 }
 
 /// The servers, which are known by the numbers of their machines.

@@ -207,6 +207,11 @@ impl Wal {
         self.shared.lock().core.durable()
     }
 
+    /// Returns [`Error::Poisoned`] or [`Error::Closed`] if the log has stopped. This does no I/O.
+    pub fn failure(&self) -> Option<Error> {
+        self.shared.lock().core.failure()
+    }
+
     /// Whether the [watermark](crate::WATERMARK_FILE) covers all durable records, so that recovery
     /// would notice if the disk lost them. This is the case about 200 ms after the last commit.
     pub fn is_watermark_current(&self) -> bool {

@@ -71,6 +71,9 @@ use crate::{
     Term,
 };
 
+/// A leader whose WAL has stopped has this many election timeouts to transfer its leadership.
+const HANDOVER_TIMEOUTS: u64 = 2;
+
 /// One replica of a store. See the [crate documentation](crate) for how to drive it.
 pub struct RaftReplica {
     core: Core,
@@ -94,6 +97,8 @@ pub struct RaftReplica {
     /// The store's number of scrub passes when the hard state was last scrubbed.
     hard_state_scrub_passes: u64,
     hard_state_scrubbed_us: u64,
+    /// The number of ticks since a failed write has stopped the WAL.
+    ticks_since_wal_failure: u64,
     stall: Stall,
     /// The log that is being read for a restart of Raft.
     reloaded_log: Option<Pending<Result<Log>>>,
@@ -143,6 +148,7 @@ impl RaftReplica {
             disk,
             hard_state_scrub_passes: 0,
             hard_state_scrubbed_us: 0,
+            ticks_since_wal_failure: 0,
             stall: Stall::default(),
             reloaded_log: None,
             has_disk_results: false,
@@ -618,6 +624,7 @@ impl RaftReplica {
     }
 
     fn tick(&mut self, output: &mut Output) -> Result<()> {
+        self.check_wal()?;
         self.history.record(&self.core, &self.disk);
         self.scrub_hard_state();
         space::resize_reserve(&self.core);
@@ -652,6 +659,18 @@ impl RaftReplica {
             self.continue_with(next);
         }
         Ok(())
+    }
+
+    /// Stops the replica if its WAL has stopped, so that it gets reopened. The next append would
+    /// fail too, but none may come: if a majority of the disks have failed, there is no leader.
+    fn check_wal(&mut self) -> Result<()> {
+        let Some(error) = self.engine().log().failure() else { return Ok(()) };
+
+        // A leader first gets the time to hand over, which is faster than an election.
+        self.ticks_since_wal_failure += 1;
+        let may_hand_over = self.core.consensus.is_leader()
+            && self.ticks_since_wal_failure <= self.core.election_timeouts(HANDOVER_TIMEOUTS);
+        if may_hand_over { Ok(()) } else { Err(error.into()) }
     }
 
     /// Scrubs the hard state whenever the store has scrubbed its own files.

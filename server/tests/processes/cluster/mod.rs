@@ -23,6 +23,12 @@ fn backups_cover_every_group() {
 
 #[test]
 #[ignore = "slow"]
+fn a_passing_error_of_all_disks_needs_no_operator() {
+    transcript::run("cluster", "disk_errors");
+}
+
+#[test]
+#[ignore = "slow"]
 fn lost_disks_are_recovered() {
     transcript::run("cluster", "recovery");
 }
