@@ -36,6 +36,9 @@ pub(crate) const COMMIT_POINT_FILE: &str = "commit-point";
 const MEMBERSHIP_FILE: &str = "membership.json";
 const REPLICATION_STATE_FILE: &str = "replication-state";
 
+/// The file that a standalone store gets at its first backup.
+const BACKUP_NAME_FILE: &str = "BACKUP-NAME";
+
 /// The keyspaces that every server creates.
 pub const SERVER_KEYSPACES: [(&str, KeyspaceId); 3] =
     [("expiry", KeyspaceId(1)), ("replies", KeyspaceId(2)), ("elements", KeyspaceId(3))];
@@ -143,6 +146,15 @@ impl OfflineStore {
         // The part that has been restored is valid, and may be empty.
         Engine::refuse_incomplete_restore(&*disk, &dir)?;
         Ok(OfflineStore { dir, group, scope, is_of_node, disk, lock, _map_lock })
+    }
+
+    /// Locks the directory `dir` of a stopped store or node, whichever groups it has.
+    ///
+    /// # Errors
+    ///
+    /// If it is open, partly restored or unreadable.
+    pub fn open_all(dir: &Path) -> Result<OfflineStore> {
+        OfflineStore::open(&StoreArgs { dir: dir.into(), group: None, scope: Scope::Shared })
     }
 
     /// The directory that the user has named.
@@ -326,6 +338,14 @@ fn check_exists(dir: &Path, group: GroupId, stored: &[GroupId]) -> Result<()> {
     if (lists_groups(dir) || !stored.is_empty()) && !stored.contains(&group) {
         let reason = format!("{} holds no replica of group {group}", dir.display());
         return Err(Error::Refused { reason });
+    }
+    if group == GroupId::FIRST && dir.join(BACKUP_NAME_FILE).exists() {
+        let reason = format!(
+            "the files in {} are missing, but {BACKUP_NAME_FILE} shows that there was a store; \
+             mount them or put them back, or restore a backup into a new directory",
+            group.dir(dir).display()
+        );
+        return Err(Error::Wrong { reason });
     }
     let reason = format!(
         "{} holds no store: name the directory in which the store was opened, which has `groups`",

@@ -45,7 +45,7 @@ use crate::format::{
 };
 use crate::lease::{Holder, Lease};
 use crate::snapshot::Snapshot;
-use crate::{Archive, Backup, Catalog, Error, Progress, Result, now_ms, random_id};
+use crate::{Archive, Backup, Catalog, Error, Progress, Result, Retention, now_ms, random_id};
 
 /// A base is reused while `bytes of log after it <= bytes of the base / LOG_PER_BASE_DIVISOR`, so a
 /// base of 10 GiB is reused for 2.5 GiB of log. This bounds the replay in a restore.
@@ -68,7 +68,7 @@ const NO_BACKUP_YET: u64 = u64::MAX;
 const HOLD_NOTHING: Index = Index(u64::MAX);
 
 /// The file that holds the name of a standalone store.
-const NAME_FILE: &str = "BACKUP-NAME";
+pub const NAME_FILE: &str = "BACKUP-NAME";
 
 /// The [program](Source::program) of a store that has no state machine.
 pub const EMBEDDED: &str = "embedded";
@@ -245,6 +245,8 @@ pub struct Archiver {
     /// When a rival was last noticed.
     rival_seen: Option<Instant>,
     on_archived: Box<dyn Fn() + Send>,
+    /// The retention that the next backups record.
+    retention: Option<Retention>,
     uploaded_bytes: u64,
 }
 
@@ -274,6 +276,7 @@ impl Archiver {
             other_tips: BTreeMap::new(),
             rival_seen: None,
             on_archived: Box::new(|| {}),
+            retention: None,
             uploaded_bytes: 0,
         }
     }
@@ -283,6 +286,13 @@ impl Archiver {
     /// stalled.
     pub fn on_archived(&mut self, call: impl Fn() + Send + 'static) {
         self.on_archived = Box::new(call);
+    }
+
+    /// Makes the next backups record `retention` among their details, if those are a JSON object.
+    /// [`Retention::or_longer_recorded`] reads it.
+    #[doc(hidden)]
+    pub fn record_retention(&mut self, retention: Retention) {
+        self.retention = Some(retention);
     }
 
     /// Returns a monitor for gaps in this archiver's log.
@@ -364,9 +374,7 @@ impl Archiver {
         let backup_time_ms = Some(latest.time_ms);
         if let Some(timeline) = self.timeline.as_mut().filter(|timeline| timeline.id == id) {
             timeline.backup_time_ms = backup_time_ms;
-        } else if tip.fingerprint != NO_FINGERPRINT
-            && self.fingerprint(tip.index)? == tip.fingerprint
-        {
+        } else if self.continues(tip)? {
             self.timeline = Some(Timeline { id, tip: *tip, backup_time_ms, written: None });
             self.clock_ms = tip.time_ms;
             // The next entry may have been stamped before the tip's time and committed after it.
@@ -375,6 +383,17 @@ impl Archiver {
             self.set_tip(*tip);
         }
         Ok(())
+    }
+
+    /// Returns whether this store's log is known to continue the timeline that ends at `tip`.
+    fn continues(&self, tip: &Tip) -> Result<bool> {
+        // The timeline of a new store has no entry to compare, but every first entry follows the
+        // empty state. Another timeline would leave out the entries that are in the log by now.
+        // A rival, however, may be about to append its own first entry.
+        if tip.index == 0 && !self.has_rival() {
+            return Ok(self.fingerprint(1)? != NO_FINGERPRINT);
+        }
+        Ok(tip.fingerprint != NO_FINGERPRINT && self.fingerprint(tip.index)? == tip.fingerprint)
     }
 
     /// Notes the present time, and starts a new era if the clock has gone back.
@@ -455,9 +474,12 @@ impl Archiver {
         // Read the details now, because a restore takes them for those at `time_ms`, however long
         // the backup runs. If they differ from the archived ones, the next details must be archived
         // in any case. Otherwise a change that is undone meanwhile would live on in this manifest.
-        let details = self.source.details();
+        let mut details = self.source.details();
         if details != self.details {
             self.details = serde_json::Value::Null;
+        }
+        if let Some(retention) = self.retention {
+            retention.record_in(&mut details);
         }
 
         let snapshot = Snapshot::new(self.source.engine(), view, checkpoint)?;

@@ -38,6 +38,8 @@ mod target;
 mod verify;
 
 pub use archive::{Archive, Backup, Catalog};
+#[doc(hidden)]
+pub use archiver::NAME_FILE;
 pub use archiver::{Archiver, Created, EMBEDDED, Embedded, GapMonitor, Source, standalone_name};
 pub use details::details_at;
 pub use error::{Error, Result};

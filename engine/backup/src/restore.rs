@@ -448,7 +448,7 @@ impl Replay<'_> {
             Point::Backup(_) => (*index, NO_TIME_LIMIT),
         };
         if reached < last.max(*index) {
-            return Err(self.archive.missing_log(reached));
+            return Err(self.explain_end(point, reached)?);
         }
         self.progress.expect(
             run.iter().filter(|segment| segment.first <= last).map(|segment| segment.len).sum(),
@@ -486,6 +486,23 @@ impl Replay<'_> {
         }
         let digest = if applied == *index { found } else { self.db.digest()? };
         Ok((digest, self.time_ms))
+    }
+
+    /// Returns the error for a log that ends at `reached`, before `point`. It is no damage if the
+    /// wanted index was never archived.
+    fn explain_end(&self, point: &Point, reached: u64) -> Result<Error> {
+        let Manifest { index, timeline, .. } = self.manifest;
+        if matches!(point, Point::Index(_))
+            && reached >= *index
+            && reached >= self.archive.read_tip(timeline)?.index
+        {
+            return Ok(Error::NoBackup(format!(
+                "the log in {} is archived only until index {reached}; choose that index, a later \
+                 backup or the latest state",
+                self.archive.url()
+            )));
+        }
+        Ok(self.archive.missing_log(reached))
     }
 
     /// Applies the entries up to index `last`, and stops before the first that is after `until_ms`.

@@ -20,9 +20,14 @@
 //! exceed `every` together, so about `3 * keep` backups remain at most. A backup that begins a
 //! *timeline*, an unbroken run of archived log, is never extra, and comes on top of that number.
 //! So does one whose details differ from those of the backup before it.
+//!
+//! A server records its retention in the details of each backup, and prunes by the longest one that
+//! the archive still has. A shorter setting thus takes effect only when the earlier backups have
+//! expired by their own.
 
 use std::time::Duration;
 
+use serde_json::{Value, json};
 use strandline_disk::canary;
 
 use crate::{Backup, Catalog};
@@ -60,6 +65,28 @@ impl Retention {
     /// The period that stays restorable, which is `every * keep`.
     pub fn period(&self) -> Duration {
         self.every.saturating_mul(u32::try_from(self.keep).unwrap_or(u32::MAX))
+    }
+
+    /// Returns the retention with the longest period, among this one and those that the backups in
+    /// `catalog` have recorded.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn or_longer_recorded(self, catalog: &Catalog) -> Retention {
+        let recorded = catalog.backups.iter().filter_map(Retention::recorded_in);
+        recorded.filter(|one| one.period() > self.period()).max_by_key(Self::period).unwrap_or(self)
+    }
+
+    pub(crate) fn record_in(self, details: &mut Value) {
+        if let Some(fields) = details.as_object_mut() {
+            let every_ms = u64::try_from(self.every.as_millis()).unwrap_or(u64::MAX);
+            fields.insert("retention".into(), json!({ "every_ms": every_ms, "keep": self.keep }));
+        }
+    }
+
+    fn recorded_in(backup: &Backup) -> Option<Retention> {
+        let field = |name| backup.details().get("retention")?.get(name)?.as_u64();
+        let every = Duration::from_millis(field("every_ms")?);
+        Some(Retention { every, keep: field("keep")?.try_into().ok()? })
     }
 
     /// Returns whether the backups in `catalog` reach back over the whole period.

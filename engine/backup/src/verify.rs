@@ -88,6 +88,36 @@ impl Archive {
         Ok(verified)
     }
 
+    /// Reads only the objects from which the most recent state is restored.
+    ///
+    /// # Errors
+    ///
+    /// The first [damage](Error::is_damage), or if the target cannot be read.
+    #[doc(hidden)]
+    pub fn verify_latest(&self, progress: &Progress) -> Result<()> {
+        let mut lease = Lease::take(self, Holder::Restore, progress)?;
+        let catalog = self.catalog()?;
+        let latest = catalog.latest().ok_or_else(|| self.no_backup())?;
+        let segments = self.segments()?;
+        let (run, reached) = segments.after_base(&latest.0);
+        if reached < catalog.archived_until(latest).0.0 {
+            return Err(self.missing_log(reached));
+        }
+
+        progress.expect((latest.0.base.chunks().count() + run.len()) as u64);
+        let mut step = || lease.keep(progress).and_then(|()| progress.advance(1));
+        for hash in latest.0.base.chunks() {
+            step()?;
+            self.read_chunk(hash)?;
+        }
+        let mut ends = BTreeMap::new();
+        for name in run {
+            step()?;
+            self.check_segment(name, &mut ends)?;
+        }
+        Ok(())
+    }
+
     /// Checks a segment, and that it agrees with the earlier ones. `ends` has the fingerprints of
     /// their last entries, by timeline and index.
     fn check_segment<'a>(

@@ -384,7 +384,7 @@ fn every_archived_index_is_restored_exactly() {
         assert_eq!(restore(&archive, &Point::Index(index)).unwrap(), digest, "index {index}");
     }
     assert_eq!(restore(&archive, &Point::Latest).unwrap(), db.digest().unwrap());
-    assert!(matches!(restore(&archive, &Point::Index(21)), Err(Error::MissingLog { .. })));
+    assert!(matches!(restore(&archive, &Point::Index(21)), Err(Error::NoBackup(_))));
     assert!(matches!(restore(&archive, &Point::Time(1)), Err(Error::NoBackup(_))));
     assert!(matches!(restore(&archive, &Point::Time(u64::MAX / 2)), Err(Error::NoBackup(_))));
 }
@@ -561,6 +561,18 @@ fn a_deleted_object_is_noticed_and_the_next_backup_does_without_it() {
         archiver.check_objects().unwrap();
         assert_eq!(restore(&archive(&target), &Point::Latest).unwrap(), db.digest().unwrap());
     }
+}
+
+/// Regression: the archiver started another timeline, which lacked the entries before its base.
+#[test]
+fn the_log_of_a_new_store_that_has_crashed_continues_its_empty_backup() {
+    let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
+    archiver(&db, &target).backup(&Progress::default()).unwrap();
+    let (index, digest) = (write(&db, 0..1), db.digest().unwrap());
+    write(&db, 0..1);
+
+    archiver(&db, &target).backup(&Progress::default()).unwrap();
+    assert_eq!(restore(&archive(&target), &Point::Index(index)).unwrap(), digest);
 }
 
 /// Regression: pruning kept a number of backups, so extra ones deleted the history.

@@ -12,12 +12,14 @@
 //! | `removed` | decides when the backups of a removed group expire |
 //! | `restore` | restores all groups into one directory, and makes them agree on their slots |
 //! | `refound` | makes the directory of a node that has lost its map look like a restored one |
+//! | `salvage` | opens a directory with damaged tables, to export its intact keys |
 
 pub(crate) mod commands;
 pub(crate) mod job;
 pub mod refound;
 pub mod removed;
 pub mod restore;
+pub mod salvage;
 mod schedule;
 pub mod state;
 
@@ -32,7 +34,7 @@ use strandline_node::{GroupId, Node, NodeId};
 use strandline_replication::cluster::Health;
 
 use crate::backup::state::{Backups, Reporters, SharedArchiver, Status};
-use crate::core::events::{Event, Record};
+use crate::core::events::{Event, RIVAL_WRITES, Record};
 use crate::peers::{self, Json, notify, requests, serve_async};
 use crate::sync::lock;
 use job::PollBackup;
@@ -160,8 +162,7 @@ fn check_complete(
 fn rivalry(backups: &Backups, archiver: &Archiver) -> Option<String> {
     (!backups.core.role.shares_archives() && archiver.has_rival()).then(|| {
         format!(
-            "another server writes to {}, so a restore may return its data; stop the copy of this \
-             server, and delete BACKUP-NAME in its directory",
+            "{RIVAL_WRITES} to {}, so a restore may return the data of either",
             archiver.archive().store_url()
         )
     })
@@ -181,6 +182,9 @@ fn back_up(
         announce(backups, archiver.archive().group(), url);
     }
 
+    if configured_url(backups).as_deref() == Some(url) {
+        archiver.record_retention(backups.core.config().backup_retention());
+    }
     let created = archiver.backup(progress).inspect(|created| {
         if configured_url(backups).as_deref() == Some(url) {
             let group = archiver.archive().group().0;
@@ -204,15 +208,33 @@ fn prune(backups: &Backups, archiver: &Archiver) {
         return;
     }
 
-    let retention = backups.core.config().backup_retention();
     let archive = archiver.archive();
-    let group = archiver.archive().group().0;
-    let pruned = archive.prune(retention, false, &Progress::default());
-    match pruned.and_then(|_| prune_removed_groups(backups, archive, retention)) {
+    let group = archive.group().0;
+    let pruned = retention_of(backups, archive).and_then(|retention| {
+        archive.prune(retention, false, &Progress::default())?;
+        prune_removed_groups(backups, archive, retention)
+    });
+    match pruned {
         // The next backup prunes again.
         Ok(()) | Err(Error::Busy { .. }) => {}
         Err(error) => tracing::warn!(group, %error, "old backups were not pruned"),
     }
+}
+
+/// Returns the retention by which an archive is pruned. A restart can shorten the configured period
+/// by accident, so the backups keep the period with which they were taken.
+fn retention_of(backups: &Backups, archive: &Archive) -> backup::Result<Retention> {
+    let configured = backups.core.config().backup_retention();
+    let retention = configured.or_longer_recorded(&archive.catalog()?);
+    if retention != configured {
+        tracing::warn!(
+            group = archive.group().0,
+            period_s = retention.period().as_secs(),
+            "earlier backups were taken with a longer period than backup-every * backup-keep, \
+             which applies until they expire; to delete them sooner, use `strandline backup prune`"
+        );
+    }
+    Ok(retention)
 }
 
 /// Deletes the expired backups of the removed groups, if `own` is the archive of the cluster's

@@ -160,6 +160,7 @@ fn start(backups: &Arc<Backups>, store: &Arc<Store>, url: &str) -> Worker {
         started,
         archived: None,
         next_check: started,
+        period: backups.core.config().backup_retention().period(),
         newest: Age::default(),
     };
     // If no thread can be started, the next review tries again.
@@ -264,6 +265,8 @@ struct Schedule {
     archived: Option<Instant>,
     /// When the target is next searched for deleted objects.
     next_check: Instant,
+    /// The period that was configured at the last round of work.
+    period: Duration,
     newest: Age,
 }
 
@@ -307,7 +310,10 @@ impl Schedule {
         let archiver = open_archiver(&self.backups, &mut slot, self.group, &self.url)?;
         self.shared.gaps.get_or_init(|| archiver.gap_monitor());
 
-        let every = self.backups.core.config().backup_every;
+        let retention = self.backups.core.config().backup_retention();
+        let every = retention.every;
+        // A restart forgets `CONFIG SET`, so a backup must record a longer period at once.
+        let has_longer_period = retention.period() > self.period;
         let mut is_backup_due = |archiver: &Archiver| {
             let age = |(time_ms, _)| self.newest.age(time_ms, self.backups.core.now_ms());
             archiver.times_ms().and_then(age).is_none_or(|age| age >= every)
@@ -317,7 +323,7 @@ impl Schedule {
         if is_backup_due(archiver) {
             // An earlier run of this node or another node may have taken one.
             archiver.resume()?;
-        } else if !is_log_due {
+        } else if !is_log_due && !has_longer_period {
             return Ok(false);
         }
         let started = Instant::now();
@@ -330,12 +336,15 @@ impl Schedule {
             archived => archived?,
         }
         self.archived = None;
-        if is_backup_due(archiver) || lacks_objects(&self.backups, archiver, &mut self.next_check)?
+        if has_longer_period
+            || is_backup_due(archiver)
+            || lacks_objects(&self.backups, archiver, &mut self.next_check)?
         {
             let created =
                 back_up(&self.backups, &self.shared, archiver, &self.url, &self.progress)?;
             self.newest = Age::since(created.backup.time_ms(), started);
         }
+        self.period = retention.period();
         self.archived = Some(started);
         self.backups.core.events.emit_change(Event::BackupGapEnded { group: self.group.0 });
 

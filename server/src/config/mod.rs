@@ -494,23 +494,6 @@ impl Config {
         strandline_backup::Retention { every: self.backup_every, keep: self.backup_keep }
     }
 
-    /// Fails if the backups in the `earlier` target would be kept for a shorter period. An operator
-    /// who asks for more frequent backups does not expect to lose the old ones.
-    pub(crate) fn check_backup_period(&self, earlier: &Config) -> Result<()> {
-        let period = earlier.backup_retention().period();
-        let has_same_target = self.backup_to.is_some() && self.backup_to == earlier.backup_to;
-        if !has_same_target || self.backup_retention().period() >= period {
-            return Ok(());
-        }
-
-        let keep = period.as_millis().div_ceil(self.backup_every.as_millis());
-        let reason = format!(
-            "backups are kept for backup-every * backup-keep, so this would delete the older ones; \
-             set backup-keep in the same command, to {keep} for the same period"
-        );
-        Err(self.invalid("backup-every", reason))
-    }
-
     /// Builds the error that rejects the current value of a setting.
     pub fn invalid(&self, name: &str, reason: impl Into<String>) -> ConfigError {
         let setting = find(name).expect("the setting is in the table");

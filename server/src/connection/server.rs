@@ -92,10 +92,6 @@ impl Server {
         let mut has_new_target = false;
 
         self.core.replace_config(changes, |current, changed| {
-            if !sets("backup-keep") {
-                changed.check_backup_period(current)?;
-            }
-
             let user = sets("masteruser").then(|| changed.get("masteruser"));
             let password = sets("masterauth").then_some(&*changed.masterauth);
             if user.or(password).is_some() {

@@ -9,7 +9,7 @@ use strandline_client::access::Access;
 use strandline_node::backup;
 use strandline_server::backup::state::{JobState, Summary};
 
-use super::{TICK, backup_failed};
+use super::{TICK, backup_failed, refuse_nested};
 use crate::cluster::Target;
 
 /// Take a backup of a running server or cluster now.
@@ -26,6 +26,9 @@ pub(super) fn run(args: &CreateArgs) -> Result<bool> {
     let Target { node, access, json } = &args.target;
     if let Some(url) = &args.to {
         backup::Target::check_url(url).map_err(backup_failed)?;
+        if !url.contains("://") {
+            refuse_nested(url.as_ref())?;
+        }
     }
 
     // The server has another working directory.
@@ -63,6 +66,11 @@ fn take(
 ) -> Result<Vec<Summary>> {
     let mut connection = access.connect(address)?;
     let mut ask = |arguments: &[&[u8]]| match connection.ask(arguments) {
+        Ok(Reply::Error(text)) if text.contains("no backup target is configured") => {
+            Err(Error::Usage {
+                reason: "the server has no backup-to; name a target with --to".into(),
+            })
+        }
         Ok(Reply::Error(text)) => Err(Error::Refused { reason: text.replacen("ERR ", "", 1) }),
         reply => reply.map_err(|source| Error::Connection { address: address.into(), source }),
     };

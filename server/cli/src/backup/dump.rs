@@ -6,9 +6,9 @@ use std::path::Path;
 use strandline_cli_common::error::{Error, Result};
 use strandline_migration::export::BackupSource;
 use strandline_redis::feed::Feed;
-use strandline_server::backup::restore;
+use strandline_server::backup::restore::{self, Kept};
 
-use super::{open_target, with_progress};
+use super::{open_store, restore_store};
 
 /// Restores a backup beside `path`, and writes one of its databases to that file. Returns the names
 /// of the others.
@@ -17,9 +17,8 @@ pub(crate) fn dump(source: &BackupSource<'_>, path: &Path) -> Result<Vec<String>
     let store = path.with_file_name("store");
     let failed = |source| Error::Path { operation: "write", path: path.into(), source };
     std::fs::create_dir(&store).map_err(failed)?;
-    let outcome = with_progress("restoring", is_quiet, |progress| {
-        restore::run(&open_target(url, key_file)?.only_store()?, &store, point, progress)
-    })?;
+    let archives = open_store(url, key_file, is_quiet)?;
+    let outcome = restore_store(Kept::All, &archives, &store, point, is_quiet)?;
 
     let database = outcome.layout.as_ref().and_then(|layout| layout.databases.get(name));
     let database = database.ok_or_else(|| Error::Refused {

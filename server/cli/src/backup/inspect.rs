@@ -92,7 +92,13 @@ fn describe(archive: &Archive, catalog: &Catalog) -> serde_json::Value {
 fn print(archive: &Archive, catalog: &Catalog) {
     outln!("{}", archive.url());
     outln!("  {:<26} {:<24} {:>12} {:>12}", "backup", "time", "index", "tables");
+    let mut reached = None;
     for backup in &catalog.backups {
+        if let Some((index, time_ms)) = reached.filter(|(index, _)| *index < backup.index()) {
+            outln!("  the log has a gap after {}, index {index}", format_time(time_ms));
+        }
+        reached = reached.max(Some(catalog.archived_until(backup)));
+
         let name = backup.name();
         let time = format_time(backup.time_ms());
         let size = HumanBytes(backup.table_bytes()).to_string();
@@ -168,27 +174,41 @@ fn problems_of_store(results: &[(Archive, Verified)]) -> Result<Vec<String>> {
     Ok(damage.chain(missing).collect())
 }
 
-/// Prunes the archives of the only store in the target. Another store may have other settings.
-fn prune_store(args: &PruneArgs, is_dry_run: bool) -> Result<Vec<(Archive, Pruned)>> {
+/// Prunes the `archives` of one store.
+fn prune_store(
+    args: &PruneArgs,
+    archives: &[Archive],
+    is_dry_run: bool,
+) -> Result<Vec<(Archive, Pruned)>> {
     let retention = Retention { every: args.every, keep: args.keep };
     with_progress("pruning", args.target.json, |progress| {
-        let archives = args.target.open()?.only_store()?;
-        let counts = removed::backups_to_keep(&archives, retention, true)?;
+        let counts = removed::backups_to_keep(archives, retention, true)?;
         let mut results = Vec::new();
         for archive in archives {
             let pruned = match counts.get(&archive.group()) {
-                Some(count) => removed::prune(&archive, *count, is_dry_run, progress)?,
+                Some(count) => removed::prune(archive, *count, is_dry_run, progress)?,
                 None => archive.prune(retention, is_dry_run, progress)?,
             };
-            results.push((archive, pruned));
+            results.push((archive.clone(), pruned));
         }
         Ok(results)
     })
 }
 
-/// Fails if pruning would lose a moment. The target does not tell which period the server keeps.
-fn check_nothing_is_lost(args: &PruneArgs) -> Result<()> {
-    let plan = prune_store(args, true)?;
+/// Fails if the latest state is damaged, because the `plan` may then delete the last good backup.
+/// A restore needs all groups, so damage to one protects the backups of all.
+fn check_latest_is_intact(args: &PruneArgs, plan: &[(Archive, Pruned)]) -> Result<()> {
+    if plan.iter().all(|(_, pruned)| pruned.expired.is_empty()) {
+        return Ok(());
+    }
+    with_progress("verifying", args.target.json, |progress| {
+        let mut remaining = plan.iter().filter(|(_, pruned)| pruned.kept > 0);
+        remaining.try_for_each(|(archive, _)| archive.verify_latest(progress))
+    })
+}
+
+/// Fails if the `plan` would lose a moment. The arguments may differ from the server's settings.
+fn check_nothing_is_lost(plan: &[(Archive, Pruned)]) -> Result<()> {
     let lost: usize = plan.iter().map(|(_, pruned)| pruned.expired.len() - pruned.extra).sum();
     if lost == 0 {
         return Ok(());
@@ -205,10 +225,16 @@ fn check_nothing_is_lost(args: &PruneArgs) -> Result<()> {
 
 pub(super) fn prune(args: &PruneArgs) -> Result<bool> {
     let PruneArgs { target, yes, dry_run, .. } = args;
-    if !yes && !dry_run {
-        check_nothing_is_lost(args)?;
+    // Another store in the target may have other settings, so only one is pruned.
+    let store = target.open_store()?;
+    let mut results = prune_store(args, &store, true)?;
+    if !dry_run {
+        if !yes {
+            check_nothing_is_lost(&results)?;
+        }
+        check_latest_is_intact(args, &results)?;
+        results = prune_store(args, &store, false)?;
     }
-    let results = prune_store(args, *dry_run)?;
 
     let mut archives = Vec::new();
     for (archive, pruned) in results {

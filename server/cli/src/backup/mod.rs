@@ -6,6 +6,7 @@ mod create;
 mod dump;
 mod inspect;
 mod restore;
+mod salvage;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -14,10 +15,12 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use strandline_cli_common::error::{self, EXIT_BAD, EXIT_CANNOT, EXIT_USAGE, Error, Result};
 use strandline_cli_common::{interrupt, progress_bar};
-use strandline_node::backup::{self, Progress, Target};
+use strandline_node::backup::{self, Archive, Point, Progress, Target};
+use strandline_server::backup::restore::{Kept, Outcome, run_keeping};
 
 pub(crate) use dump::dump;
 pub(crate) use restore::RestoreArgs;
+pub(crate) use salvage::salvage;
 
 /// How often a progress bar is updated.
 const TICK: Duration = Duration::from_millis(50);
@@ -54,11 +57,71 @@ impl TargetArgs {
     fn open(&self) -> backup::Result<Target> {
         open_target(&self.url, self.backup_key_file.as_deref())
     }
+
+    fn open_store(&self) -> Result<Vec<Archive>> {
+        open_store(&self.url, self.backup_key_file.as_deref(), self.json)
+    }
 }
 
 /// Opens a target whose backups are encrypted with the key in `key_file`, if there is one.
 fn open_target(url: &str, key_file: Option<&Path>) -> backup::Result<Target> {
     Ok(Target::open(url)?.with_key(key_file.map(backup::read_key).transpose()?))
+}
+
+/// Returns the archives of the only store in a target. Fails if none of them has a manifest.
+fn open_store(url: &str, key_file: Option<&Path>, is_quiet: bool) -> Result<Vec<Archive>> {
+    let (archives, has_backup) = with_progress("listing", is_quiet, |_| {
+        let archives = open_target(url, key_file)?.only_store()?;
+        let newest = archives.iter().map(|archive| archive.newest_of_group(archive.group()));
+        let has_backup = newest.collect::<backup::Result<Vec<_>>>()?.iter().any(Option::is_some);
+        Ok((archives, has_backup))
+    })?;
+    if !has_backup {
+        let reason = format!("{} holds no complete backup", archives[0].store_url());
+        return Err(Error::Backup { reason, exit_code: EXIT_BAD });
+    }
+    Ok(archives)
+}
+
+/// Restores the `archives` of one store into `dir`, and shows the progress.
+fn restore_store(
+    kept: Kept,
+    archives: &[Archive],
+    dir: &Path,
+    point: &Point,
+    is_quiet: bool,
+) -> Result<Outcome> {
+    let restore = |progress: &Progress| Ok(run_keeping(kept, archives, dir, point, progress));
+    with_progress("restoring", is_quiet, restore)?.map_err(|error| match error {
+        // The latest state must always be restorable, but any other point is the caller's choice.
+        backup::Error::NoBackup(reason) => {
+            let exit_code = if *point == Point::Latest { EXIT_BAD } else { EXIT_USAGE };
+            Error::Backup { reason, exit_code }
+        }
+        error => backup_failed(error),
+    })
+}
+
+/// Refuses a destination among the files of a store or of an archive. Their owner would take the
+/// new files for its own, and could delete them or fail on them.
+fn refuse_nested(destination: &Path) -> Result<()> {
+    let has = |dir: &Path, names: [&str; 2]| names.iter().all(|name| dir.join(name).is_dir());
+    let is_owned = |dir: &&Path| {
+        let entries = || std::fs::read_dir(dir).into_iter().flatten().flatten();
+        has(dir, ["backups", "heads"])
+            || dir.ends_with("groups") && entries().any(|one| has(&one.path(), ["log", "state"]))
+    };
+
+    let path = std::path::absolute(destination).unwrap_or_else(|_| destination.into());
+    let existing = path.ancestors().find_map(|dir| dir.canonicalize().ok()).unwrap_or_default();
+    let Some(owner) = existing.ancestors().find(is_owned) else { return Ok(()) };
+    let reason = format!(
+        "{} is inside {}, which holds the files of a store or of its backups; choose a directory \
+         outside it",
+        destination.display(),
+        owner.display()
+    );
+    Err(Error::Usage { reason })
 }
 
 /// Runs a subcommand. Exits with 1 if it finds a corrupt or missing object, or no complete backup.

@@ -11,10 +11,10 @@ use strandline_cli_common::{outln, temp_dir};
 use strandline_node::backup::{Point, Restored};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::cluster::joining::Part;
-use strandline_server::backup::restore::{self, Kept, Outcome};
+use strandline_server::backup::restore::{Kept, Outcome};
 use strandline_server::config::quoted;
 
-use super::{TargetArgs, with_progress};
+use super::{TargetArgs, refuse_nested, restore_store};
 
 /// The arguments that select a state to restore.
 #[derive(Debug, Args)]
@@ -59,6 +59,7 @@ pub(crate) struct DrillArgs {
 }
 
 pub(super) fn run(args: &RestoreArgs) -> Result<bool> {
+    refuse_nested(&args.dir)?;
     let (outcome, seconds) = restore_into(&args.source, &args.dir, args.part.unwrap_or(Kept::All))?;
     if print(&args.source, &outcome, seconds) {
         let Some(layout) = &outcome.layout else { return Ok(true) };
@@ -98,9 +99,7 @@ pub(super) fn drill(args: &DrillArgs) -> Result<bool> {
 
 fn restore_into(args: &SourceArgs, dir: &Path, kept: Kept) -> Result<(Outcome, f64)> {
     let started = Instant::now();
-    let outcome = with_progress("restoring", args.target.json, |progress| {
-        restore::run_keeping(kept, &args.target.open()?.only_store()?, dir, &args.at, progress)
-    })?;
+    let outcome = restore_store(kept, &args.target.open_store()?, dir, &args.at, args.target.json)?;
     Ok((outcome, started.elapsed().as_secs_f64()))
 }
 

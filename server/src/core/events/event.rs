@@ -4,6 +4,13 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+/// Starts the reason of a failed backup if two standalone servers write to one archive.
+pub(crate) const RIVAL_WRITES: &str = "another server writes";
+
+/// The checks whose failure means that writes fail, or that data has only one copy.
+const CRITICAL_CHECKS: [&str; 5] =
+    ["diverged", "hung-disk", "min-in-sync", "min-replicas-to-write", "read-only"];
+
 /// A change that an operator may want to know about. `docs/server/alerts.md` lists the JSON fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
@@ -225,7 +232,9 @@ impl Event {
             | Event::StorageFailed { .. }
             | Event::ExecutorStalled { .. }
             | Event::CorruptionFound { .. } => Severity::Critical,
-            Event::CheckFailed { check, .. } if check == "read-only" => Severity::Critical,
+            Event::CheckFailed { check, .. } if CRITICAL_CHECKS.contains(&&**check) => {
+                Severity::Critical
+            }
             Event::NodeDown { .. }
             | Event::ReplicaDown { .. }
             | Event::ReplicaLagging { .. }
@@ -258,7 +267,8 @@ impl Event {
     pub fn is_advisory(&self) -> bool {
         use Event::*;
         if let CheckFailed { check, .. } = self {
-            return !matches!(check.as_str(), "inodes" | "read-only");
+            return self.severity() < Severity::Critical
+                && !matches!(check.as_str(), "cluster-map" | "following" | "inodes");
         }
         matches!(
             self,
@@ -457,10 +467,13 @@ impl Event {
             }
             Event::StorageFailed { node: 0, .. } => {
                 "Check the log and the disk. Writes resume within a minute once the disk works. If \
-                 they do not, copy the data out before you restart the server, because it may not \
-                 open again."
+                 they do not, or if files were deleted, save the data with `strandline export` \
+                 before you stop the server, because it may have the only readable copy."
             }
-            Event::StorageFailed { .. } => "Check the node's log and disk, then restart it.",
+            Event::StorageFailed { .. } => {
+                "Check the node's log and disk. It reopens its store within a minute once the disk \
+                 works. Restart it only if it does not."
+            }
             Event::SnapshotFailing { .. } => {
                 "Remove the cause on that node. It tries again by itself, or at once if you \
                  restart it."
@@ -469,14 +482,20 @@ impl Event {
                 "Send `SCRIPT KILL` to that node. If that fails, check its disk and restart it."
             }
             Event::CorruptionFound { .. } => {
-                "Check the disk. A cluster repairs itself; on a single node, copy the directory \
-                 and then see `strandline repair`."
+                "Check the disk. A cluster repairs itself. A single node may have the only readable \
+                 copy, so save its data with `strandline export` before you stop it. Then copy the \
+                 directory, and see `strandline repair`."
             }
             Event::ModeChanged { mode: Mode::Shedding, .. } => {
                 "Reduce the load, set rate limits, or add nodes."
             }
+            Event::BackupFailed { reason, .. } if reason.starts_with(RIVAL_WRITES) => {
+                "One of the two servers runs on a copy of the other's directory. Stop that one, \
+                 which may be this one, and delete BACKUP-NAME in its directory."
+            }
             Event::BackupFailed { .. } | Event::BackupOverdue { .. } => {
-                "Check that the backup target is reachable, has space and is shared by all nodes."
+                "Check that the backup target is reachable and has space. In a cluster, all nodes \
+                 must share it."
             }
             Event::BackupGap { .. } => {
                 "Repair the backup target. The server then takes a new backup by itself."
@@ -522,10 +541,31 @@ fn advice_for_check(check: &str) -> Option<&'static str> {
              systemd, list it in `ReadWritePaths`."
         }
         "backup-location" => {
-            "The loss of that disk would take the backups too. Check that the target is mounted, \
-             or point `backup-to` at another machine or at S3."
+            "One failure could take both the data and the backups. Check that the target is \
+             mounted, or point `backup-to` at another machine or at S3."
         }
         "backup-space" => "Enlarge the backup target or its quota, or delete other files there.",
+        "cluster-map" => {
+            "Do not restart it yet. Any change of the users writes the file again, so run `ACL \
+             SETUSER unused` and `ACL DELUSER unused`."
+        }
+        "diverged" => {
+            "Keep this server's directory, and do not use DISCARD until you have saved its data \
+             with `strandline export`. If the primary has lost its data, stop its clients and \
+             promote this server."
+        }
+        "following" => {
+            "Remove that cause. The replica keeps trying, and serves older data meanwhile."
+        }
+        "hung-disk" => {
+            "Look for a frozen file system, a lost network volume, or errors in `dmesg`. Writes \
+             resume when the disk answers."
+        }
+        "min-in-sync" => {
+            "Start the missing nodes or add some, or lower the number with `strandline cluster set \
+             --min-in-sync N`."
+        }
+        "min-replicas-to-write" => "Start or connect a replica, or lower `min-replicas-to-write`.",
         "durability" => "A crash loses acknowledged writes. Set `durability disk` if they matter.",
         "memory" => "Lower `maxmemory`, which does not limit the data, or add memory.",
         "set-aside" => {
@@ -625,6 +665,12 @@ impl fmt::Display for Event {
                 write!(out, "the loss of zone {zone} would leave {needed_by} without a majority")
             }
             ZoneNoLongerRequired { zone } => write!(out, "no majority needs zone {zone} any more"),
+            BacklogStalled { group: 0, node, backlog } => {
+                write!(out, "backlog {backlog} is stalled on {}", name(node))
+            }
+            BacklogResumed { group: 0, node, backlog } => {
+                write!(out, "backlog {backlog} is no longer stalled on {}", name(node))
+            }
             BacklogStalled { group, node, backlog } => {
                 write!(out, "backlog {backlog} of group {group} is stalled on {}", name(node))
             }
@@ -737,7 +783,15 @@ impl fmt::Display for Event {
             LimitNoLongerNear { node, limit } => {
                 write!(out, "{} is no longer near its limit on {limit}", owner(node))
             }
-            CheckFailed { node, reason, .. } => write!(out, "{} is at risk: {reason}", name(node)),
+            CheckFailed { node, check, reason } => {
+                let state = match check.as_str() {
+                    "diverged" => "may have the only copy of its data",
+                    "following" => "does not follow its primary",
+                    "min-in-sync" | "min-replicas-to-write" => "refuses writes",
+                    _ => "is at risk",
+                };
+                write!(out, "{} {state}: {reason}", name(node))
+            }
             CheckPassed { node, check } => {
                 write!(out, "{} no longer fails the check {check}", name(node))
             }

@@ -34,6 +34,24 @@ pub fn refuse_cluster_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
     }
 }
 
+/// Fails if `dir` has had a store that was backed up, and that is gone. A new, empty store would
+/// take its name, and become its latest backup.
+pub(super) fn refuse_lost_store(disk: &dyn Disk, dir: &Path) -> Result<()> {
+    let name = dir.join(strandline_backup::NAME_FILE);
+    let group = group_dir(dir);
+    if !disk.exists(&name)? || disk.exists(&group)? && !disk.list(&group)?.is_empty() {
+        return Ok(());
+    }
+
+    let reason = format!(
+        "{} is missing or empty, but {} shows that there was a store; mount it or put it back, or \
+         restore a backup into a new directory; to start without any data, delete that file",
+        group.display(),
+        name.display()
+    );
+    Err(Error::WrongDirectory { reason })
+}
+
 /// Returns the layout of a directory that was restored and has not been used since.
 ///
 /// # Errors

@@ -83,7 +83,14 @@ fn the_previous_backup_is_kept_until_all_groups_are_archived_up_to_the_next() {
     let (blocked, aside) = (archive(&target, 2).join("backups"), node.dir.sibling("aside"));
     fs::rename(&blocked, &aside).unwrap();
     fs::write(&blocked, "").unwrap();
+    let first = backups();
     node.run("config set backup-every 1s backup-keep 1");
+
+    // The shorter period applies once the backups that were taken with the longer one are gone.
+    await_true("a backup with the shorter period", || backups().len() > first.len());
+    for name in first {
+        fs::remove_file(archive(&target, 1).join("backups").join(name)).unwrap();
+    }
 
     // A second backup shows that the pruning after the first one has ended.
     for _ in 0..2 {
