@@ -128,8 +128,8 @@ pub enum Error {
     /// An open segment no longer has its path, because the file or a directory above it was
     /// removed, renamed or replaced. The log stops, because recovery would not find its writes.
     #[error(
-        "{} was removed, renamed or replaced while in use; put the data directory back or \
-         restore it from a backup, then restart",
+        "{} was removed, renamed or replaced while in use; save the data that can still be \
+         read, then put the data directory back or restore it from a backup",
         path.display()
     )]
     Vanished {
@@ -150,7 +150,7 @@ pub enum Error {
     /// until the log is resumed or reopened.
     #[error(
         "the log stopped after a failed write ({reason}); no later write was acknowledged; \
-         check the disk, then reopen the log"
+         check the disk; writes are refused until the log has been resumed or reopened"
     )]
     Poisoned {
         /// The message of the original error.

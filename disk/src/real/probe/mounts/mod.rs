@@ -112,6 +112,15 @@ impl Mount {
         warning
     }
 
+    /// Returns whether the file system has become read-only after an error, although its flags may
+    /// still say that it is writable.
+    pub fn is_read_only_after_error(&self) -> bool {
+        #[cfg(unix)]
+        return System::read(Path::new("/")).entry_at(self.0).is_read_only_after_error();
+        #[cfg(windows)]
+        false
+    }
+
     /// Windows has no table of mounts.
     #[cfg(windows)]
     fn check(&self) -> Option<String> {

@@ -78,6 +78,11 @@ impl Entry {
         option.map_or(Syncs::PassedOn, |option| Syncs::NotFlushed { option })
     }
 
+    /// Whether ext4 refuses writes after an error. Current kernels do not set `ro` then.
+    pub(super) fn is_read_only_after_error(&self) -> bool {
+        self.has("emergency_ro")
+    }
+
     /// Returns the directory that receives the writes to an overlay, as the process that mounted it
     /// has named it. It can be relative, or belong to another mount namespace.
     pub(super) fn upper_dir(&self) -> Option<&Path> {

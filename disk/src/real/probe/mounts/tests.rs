@@ -67,6 +67,13 @@ fn the_type_and_the_options_say_what_happens_to_a_sync() {
     }
 }
 
+#[test]
+fn ext4_is_read_only_after_an_error_although_it_says_rw() {
+    let has_failed = |options| entry("8:1", options).is_read_only_after_error();
+    assert!(has_failed("ext4 /dev/a rw,errors=remount-ro,emergency_ro"));
+    assert!(!has_failed("ext4 /dev/a rw,errors=remount-ro"));
+}
+
 /// Builds a `/proc` and a `/sys` with disks that have a volatile cache (`cached`) or none (`safe`).
 fn machine() -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
