@@ -531,6 +531,13 @@ impl Background {
         }
     }
 
+    /// Returns the error with which [`admit`](Self::admit) rejects writes now, unless it is a full
+    /// disk or corruption.
+    pub(crate) fn stall_error(&self) -> Option<String> {
+        let reason = self.lock().error.as_ref().filter(|error| !error.is_full())?.to_string();
+        (self.tree.stalled() && self.tree.corruption().is_none()).then_some(reason)
+    }
+
     /// Returns whether work is refused because the manifest has failed.
     pub(crate) fn is_read_only(&self) -> bool {
         matches!(self.lock().error, Some(Error::ReadOnly { .. }))

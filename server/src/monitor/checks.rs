@@ -12,24 +12,33 @@ use std::time::Duration;
 
 use strandline_disk::Volume;
 use strandline_disk::platform::{Limits, Quota, device_of};
-use strandline_engine::Durability;
+use strandline_engine::{Durability, GroupId};
 use strandline_node::memory;
 use strandline_node::platform::{disk, task};
+use strandline_replication::cluster::MAP_FILE;
 use tokio::time::sleep;
 
 use super::state::{Failures, Monitor};
 use super::status::problems::is_low;
 use crate::config::{Config, Deployment};
+use crate::core::Core;
+use crate::core::stores::admission_flags::NO_REPLICAS;
 
 /// The names of all checks.
-pub(super) const CHECKS: [&str; 11] = [
+pub(super) const CHECKS: [&str; 17] = [
     "backup-access",
     "backup-location",
     "backup-space",
+    "cluster-map",
+    "diverged",
     "durability",
     "file-size",
+    "following",
+    "hung-disk",
     "inodes",
     "memory",
+    "min-in-sync",
+    "min-replicas-to-write",
     "quota",
     "read-only",
     "set-aside",
@@ -59,14 +68,19 @@ pub(super) async fn watch_node(monitor: Arc<Monitor>) {
 
     loop {
         let core = monitor.core.clone();
+        let mount = monitor.mount;
         let measure = move || {
             let dir = core.config().dir.clone();
             let clients = core.clients.count();
-            let mut failures = of_settings(&core.config(), clients, memory::total);
-            if let Some(limits) = disk::limits(&dir) {
+            let mut failures = of_settings(&core.config(), clients, usable_memory);
+            if let Some(mut limits) = disk::limits(&dir) {
+                limits.is_read_only |= mount.is_some_and(|mount| mount.is_read_only_after_error());
                 failures.extend(of_limits(&limits, disk::volume(&dir)));
             }
             failures.extend(of_set_aside(&dir).map(|reason| ("set-aside", reason)));
+            if core.node().is_some() && has_lost_map(&dir) {
+                failures.insert("cluster-map", "its file cluster-map has been deleted".into());
+            }
             failures
         };
         let mut failures = task::spawn_blocking(measure).await.unwrap_or_default();
@@ -110,6 +124,50 @@ pub(super) async fn watch_target(monitor: Arc<Monitor>) {
     }
 }
 
+/// Checks what keeps the node from writing or from following its primary at this moment. It does no
+/// I/O, so it runs for each report.
+pub(super) fn of_service(monitor: &Monitor) -> Failures {
+    let mut failures = Failures::from_iter(monitor.replicaof.link_failure());
+    if monitor.observed().service.is_hung {
+        failures.insert("hung-disk", "its disk has completed no write for seconds".into());
+    }
+    if monitor.core.admission_flags() & NO_REPLICAS != 0 {
+        let wanted = monitor.core.config().min_replicas_to_write;
+        let reason = format!("too few replicas are connected (min-replicas-to-write is {wanted})");
+        failures.insert("min-replicas-to-write", reason);
+    }
+    failures.extend(of_in_sync(&monitor.core).map(|reason| ("min-in-sync", reason)));
+    failures
+}
+
+/// Describes a group that this node leads, and that refuses writes because of `min-in-sync`.
+fn of_in_sync(core: &Core) -> Option<String> {
+    let map = core.node()?.map()?;
+    core.stores().iter().find_map(|store| {
+        let group = store.id();
+        let plan = map.groups.get(&group).filter(|plan| plan.has_too_few_in_sync())?;
+
+        // A new group gets no writes until it has been filled and owns slots.
+        let database = map.databases.get(&plan.database)?;
+        let is_used = !database.is_divided() || !database.slots.slots_of(group).is_empty();
+        let (in_sync, min) = (plan.in_sync.len(), plan.min_in_sync);
+        (is_used && store.group().status().is_leader).then(|| {
+            format!(
+                "too few replicas of group {group} are in sync ({in_sync}, and min-in-sync is \
+                 {min})"
+            )
+        })
+    })
+}
+
+/// Returns the most memory that the process can use, which `ulimit -d` limits too.
+fn usable_memory() -> Option<u64> {
+    let limits = disk::read_to_string("/proc/self/limits").unwrap_or_default();
+    let data = limits.lines().find_map(|line| line.strip_prefix("Max data size"));
+    let data = data.and_then(|rest| rest.split_whitespace().next()?.parse().ok());
+    memory::total().into_iter().chain(data).min()
+}
+
 fn target_directory(config: &Config) -> Option<String> {
     config.backup_to.clone().filter(|url| config.holds_data() && !url.contains("://"))
 }
@@ -142,6 +200,15 @@ fn of_set_aside(dir: &Path) -> Option<String> {
     let first = names.first()?;
     let more = if names.len() > 1 { format!(" and {} more", names.len() - 1) } else { "".into() };
     Some(format!("it keeps groups/{first}{more}, which may have writes that the cluster lacks"))
+}
+
+/// Whether the map of a running node is missing from `dir`. Without `groups/`, the whole directory
+/// has vanished or been replaced, and the advice to write the map again would be wrong.
+fn has_lost_map(dir: &Path) -> bool {
+    disk::open_plain(dir).is_ok_and(|disk| {
+        matches!(disk.exists(&dir.join(MAP_FILE)), Ok(false))
+            && matches!(disk.exists(&GroupId::parent_dir(dir)), Ok(true))
+    })
 }
 
 /// Finds the limits that can refuse a write to a volume with free space.
@@ -194,6 +261,10 @@ fn of_target(target: &Path, archive: Option<&str>, dir: &Path, stored: u64) -> O
         let reason = format!("the backup target {name} is on the same volume as its data");
         failures.insert("backup-location", reason);
         return Some(failures);
+    }
+
+    if let Some(warning) = disk::mount_of(existing).and_then(|mount| mount.durability_warning()) {
+        failures.insert("backup-location", format!("in the backup target {name}, {warning}"));
     }
 
     let low = volume.filter(|volume| is_low(volume.available, volume.total, stored));

@@ -93,6 +93,12 @@ impl Watcher {
         match event {
             // A `REPLICAOF` link has no failure detector, and is down while it connects.
             Event::NodeDown { node: 0, .. } | Event::ReplicaDown { .. } => HOLD_QUORUM,
+            // These fail for a moment while a server starts, or during a failover.
+            Event::CheckFailed { check, .. }
+                if matches!(&**check, "following" | "min-in-sync" | "min-replicas-to-write") =>
+            {
+                HOLD_QUORUM
+            }
             Event::NodeDown { .. } | Event::NodeUp { .. } => HOLD_NODE,
             Event::QuorumLost { .. } | Event::PortUnreachable { .. } => self.hold_quorum,
             Event::ReplicaLagging { .. }

@@ -14,7 +14,7 @@ use crate::config::{Config, Target, is_in_host};
 use crate::replicaof::frame;
 use crate::replicaof::role_change::RoleChange;
 use crate::replicaof::store::StandaloneStore;
-use crate::replicaof::store::link_state::LinkState;
+use crate::replicaof::store::link_state::{Cause, LinkState};
 use crate::replicaof::store::replicas::{Lag, LogEnd, ReplicaInfo};
 use crate::replicaof::stream::{ReplicaStream, Request, Subscription};
 
@@ -279,11 +279,12 @@ fn write_link(link: &LinkState, applied: Index, out: &mut String) -> std::fmt::R
             write!(out, "master_link_status:down\r\nmaster_last_io_seconds_ago:0\r\n")?;
             write_sync_fields(Some((*received, *len)), out)
         }
-        LinkState::Down { since, reason, is_refused } => {
+        LinkState::Down { since, reason, cause } => {
+            let is_refused = matches!(cause, Cause::Diverged | Cause::Cycle);
             write!(out, "master_link_status:down\r\nmaster_last_io_seconds_ago:-1\r\n")?;
             write_sync_fields(None, out)?;
             write!(out, "master_link_down_since_seconds:{}\r\n", since.elapsed().as_secs())?;
-            write!(out, "master_link_refused:{}\r\n", u8::from(*is_refused))?;
+            write!(out, "master_link_refused:{}\r\n", u8::from(is_refused))?;
             write!(out, "master_link_error:{}\r\n", reason.replace(['\r', '\n'], " "))
         }
     }

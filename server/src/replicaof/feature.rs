@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use serde::{Deserialize, Serialize};
 
 use super::store::StandaloneStore;
-use super::store::link_state::LinkState;
+use super::store::link_state::{Cause, LinkState};
 use crate::config::{ConfigError, Origin, Target};
 use crate::core::Core;
 use crate::core::stats::Stats;
@@ -89,6 +89,19 @@ impl Replicaof {
             LinkState::Down { .. } => ("offline", 0),
         };
         Some(Link { address, state: state.into(), lag_entries })
+    }
+
+    /// Returns the name of a failed check and the reason, if this server does not follow its
+    /// primary although it may be able to reach it.
+    pub(crate) fn link_failure(&self) -> Option<(&'static str, String)> {
+        self.primary()?;
+        match self.store()?.replication().link() {
+            LinkState::Down { cause: Cause::Diverged, reason, .. } => Some(("diverged", reason)),
+            LinkState::Down { cause: Cause::Cycle | Cause::Other, reason, .. } => {
+                Some(("following", reason))
+            }
+            _ => None,
+        }
     }
 
     /// Describes the links to the replicas.

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | is a prefix, and the primary still has the next entry | stream the missing entries |
 //! | is a prefix, but the primary has trimmed the next entry | full sync |
-//! | has diverged, and holds no keys or may be discarded | full sync |
+//! | has diverged, and holds no data or may be discarded | full sync |
 //! | has diverged | refuse, and keep serving reads |
 //!
 //! The thread reconnects after any failure, at first quickly and then once a second. A full sync is
@@ -17,6 +17,7 @@ use std::time::Duration;
 use strandline_engine::{Durability, Entry, EntryKind, Error, Index, group_dir};
 use strandline_node::platform::clock::Instant;
 use strandline_node::platform::thread;
+use strandline_redis::commands::functions;
 use strandline_replication::group::{READING_ROUND, ROUND};
 
 use super::frame::{self, Frame};
@@ -24,7 +25,7 @@ use super::upstream::{self, Hello, Upstream};
 use crate::config::Target;
 use crate::core::Core;
 use crate::replicaof::store::full_sync::{self, Incoming};
-use crate::replicaof::store::link_state::LinkState;
+use crate::replicaof::store::link_state::{Cause, LinkState};
 use crate::replicaof::store::state::Assignment;
 use crate::replicaof::store::timeline::{Relation, TimelineHistory};
 use crate::replicaof::store::{ReplicationState, StandaloneStore};
@@ -54,12 +55,27 @@ pub enum Ended {
          `strandline verify`"
     )]
     FullSync(Target, Error),
-    /// Following would discard data or form a cycle.
+    /// Following would discard data.
     #[error("{0}")]
-    Refused(String),
+    Diverged(String),
+    /// Following would form a cycle.
+    #[error("{0}")]
+    Cycle(String),
     /// The node has been given another role or primary.
     #[error("the node's role has changed")]
     Changed,
+}
+
+impl Ended {
+    fn cause(&self) -> Cause {
+        use upstream::Error::{Lost, Unreachable};
+        match self {
+            Ended::Link(Unreachable { .. } | Lost(_)) => Cause::Unreachable,
+            Ended::Diverged(_) => Cause::Diverged,
+            Ended::Cycle(_) => Cause::Cycle,
+            _ => Cause::Other,
+        }
+    }
 }
 
 /// How this node catches up with a primary.
@@ -72,7 +88,7 @@ pub enum Plan {
         /// The last entry of this node's log. The checkpoint must be newer.
         last: Index,
     },
-    /// Fetch a checkpoint and discard this node's log, which holds no keys or may be discarded.
+    /// Fetch a checkpoint and discard this node's log, which holds no data or may be discarded.
     Discard,
 }
 
@@ -131,11 +147,19 @@ pub fn plan(
     match replication.history().relation(last, &hello.history, hello.last) {
         Relation::Prefix if last.0 + 1 >= hello.first.0 => Ok(Plan::Entries(Index(last.0 + 1))),
         Relation::Prefix => Ok(Plan::FullSync { last }),
-        Relation::Diverged { .. } if may_discard || store.key_count() == 0 => Ok(Plan::Discard),
+        Relation::Diverged { .. } if may_discard || !has_data(store) => Ok(Plan::Discard),
         Relation::Diverged { common } => {
             Err(FollowError::Diverged(refusal(target, common, last, hello)))
         }
     }
+}
+
+/// Whether a full sync would replace keys, users or function libraries. The users and the password
+/// in the node's configuration are not in the store, and outlast it.
+fn has_data(store: &StandaloneStore) -> bool {
+    store.key_count() > 0
+        || store.redis().users.table().names().next().is_some()
+        || !functions::libraries(&store.view()).is_ok_and(|libraries| libraries.is_empty())
 }
 
 fn refusal(target: &Target, common: Index, last: Index, hello: &Hello) -> String {
@@ -197,8 +221,7 @@ pub fn run(core: &Core, store: &StandaloneStore) {
             continue;
         }
         let was_syncing = matches!(replication.link(), LinkState::Syncing(..));
-        let is_refused = matches!(ended, Ended::Refused(_));
-        if replication.set_down(assignment.epoch, &ended.to_string(), is_refused) {
+        if replication.set_down(assignment.epoch, &ended.to_string(), ended.cause()) {
             tracing::warn!(primary = %assignment.target, "not following: {ended}");
         }
         store.refresh_admission(core);
@@ -255,8 +278,9 @@ impl Attempt<'_> {
         let has = |id| hello.history.list().iter().any(|timeline| timeline.id == id);
         let may_discard = assignment.discard_for.is_some_and(has);
         let plan = plan(store, &core.run_id, &assignment.target, &hello, may_discard);
-        let plan = plan.map_err(|(FollowError::Circle(text) | FollowError::Diverged(text))| {
-            Ended::Refused(text)
+        let plan = plan.map_err(|error| match error {
+            FollowError::Circle(text) => Ended::Cycle(text),
+            FollowError::Diverged(text) => Ended::Diverged(text),
         })?;
         if plan != Plan::Discard && !replication.confirm_prefix(assignment.epoch, last)? {
             return Err(Ended::Changed);
@@ -266,7 +290,7 @@ impl Attempt<'_> {
             Plan::Entries(from) => self.take_entries(&mut upstream, &hello, from),
             Plan::FullSync { last } => self.full_sync(&mut upstream, last),
             Plan::Discard => {
-                if store.key_count() > 0 {
+                if has_data(store) {
                     tracing::warn!(primary = %assignment.target, "discarding this node's data, as requested");
                 }
                 self.full_sync(&mut upstream, Index(0))
@@ -437,7 +461,7 @@ impl Attempt<'_> {
                 let refusal = cycle(&path, &core.run_id, &assignment.target);
                 replication.set_path(assignment.epoch, path);
                 if let Some(text) = refusal {
-                    return Err(Ended::Refused(text));
+                    return Err(Ended::Cycle(text));
                 }
             }
             _ => return Err(malformed("an unexpected frame")),

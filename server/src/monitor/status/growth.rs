@@ -34,7 +34,12 @@ pub(super) fn find(snapshot: &Snapshot) -> Vec<Event> {
         snapshot.nodes.iter().filter_map(|one| Some((one.id, one.report.as_ref()?)))
     {
         if let Some(percent) = filled_percent(report) {
-            events.push(Event::DiskFilling { node, percent, step: step_for_room(snapshot) });
+            let step = if is_filled_by_others(report) {
+                "delete other files there, which take most of it".into()
+            } else {
+                step_for_room(snapshot)
+            };
+            events.push(Event::DiskFilling { node, percent, step });
         }
 
         for replica in &report.replicas {
@@ -67,6 +72,13 @@ fn filled_percent(report: &NodeReport) -> Option<u64> {
     let free = report.disk_free_bytes;
     let is_filling = free < (report.disk_bytes / FREE_DIVISOR).min(STORED_FACTOR * stored);
     is_filling.then(|| 100 - free * 100 / report.disk_bytes)
+}
+
+/// Returns whether the node's data is less than a tenth of what is on its disk. Deleting or moving
+/// keys would then gain little.
+pub(super) fn is_filled_by_others(report: &NodeReport) -> bool {
+    let stored: u64 = report.replicas.iter().map(|replica| replica.stored_bytes).sum();
+    stored < report.disk_bytes.saturating_sub(report.disk_free_bytes) / 10
 }
 
 /// Returns the next step that gives the nodes more disk space.

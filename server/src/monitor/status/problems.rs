@@ -216,6 +216,16 @@ fn explain(event: Event, snapshot: &Snapshot) -> Problem {
                               must be running and have space, or no write can commit."
                 .into();
         }
+        Event::DiskFull { node } | Event::DiskLow { node, .. }
+            if snapshot
+                .node(node)
+                .and_then(|node| node.report.as_ref())
+                .is_some_and(growth::is_filled_by_others) =>
+        {
+            problem.advice = "Other files take most of that disk. Delete some of them, or enlarge \
+                              it. No restart is needed."
+                .into();
+        }
         Event::DiskLow { .. } => {
             problem.advice += &format!(" To grow, {}.", growth::step_for_room(snapshot));
         }
@@ -250,7 +260,11 @@ fn explain_full_disk(problem: &mut Problem, node: u64, report: &NodeReport) {
 }
 
 fn of_node(node: u64, report: &NodeReport, now_ms: u64, events: &mut Vec<Event>) {
-    if let Some(primary) = report.primary.as_ref().filter(|link| link.state == "offline") {
+    let has_other_cause =
+        ["diverged", "following"].iter().any(|check| report.failed_checks.contains_key(*check));
+    if let Some(primary) = report.primary.as_ref().filter(|link| link.state == "offline")
+        && !has_other_cause
+    {
         events.push(Event::NodeDown { node: 0, address: primary.address.clone() });
     }
     let dead = report.followers.iter().filter(|link| link.state == "offline");
@@ -485,15 +499,22 @@ mod tests {
 
     #[test]
     fn a_full_disk_with_free_space_gets_the_advice_for_its_cause() {
-        for (check, disk_free_bytes, expected) in [
-            ("inodes", 90, "Delete other files"),
-            ("quota", 90, "Raise the quota"),
-            ("udp", 90, "The file system shows"),
-            ("udp", 1, "Delete keys"),
+        for (check, disk_free_bytes, stored_bytes, expected) in [
+            ("inodes", 90, 5, "Delete other files"),
+            ("quota", 90, 5, "Raise the quota"),
+            ("udp", 90, 5, "The file system shows"),
+            ("udp", 1, 50, "Delete keys"),
+            ("udp", 1, 5, "Other files take most"),
         ] {
+            let replicas = vec![ReplicaReport { stored_bytes, ..ReplicaReport::default() }];
             let failed_checks = [(check.to_owned(), String::new())].into();
-            let report =
-                NodeReport { failed_checks, disk_bytes: 100, disk_free_bytes, ..<_>::default() };
+            let report = NodeReport {
+                failed_checks,
+                replicas,
+                disk_bytes: 100,
+                disk_free_bytes,
+                ..<_>::default()
+            };
             let nodes = vec![NodeStatus { is_up: true, report: Some(report), ..<_>::default() }];
             let snapshot = Snapshot { nodes, ..Snapshot::default() };
 

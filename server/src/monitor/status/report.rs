@@ -20,8 +20,8 @@ use crate::core::Store;
 use crate::core::events::Mode;
 use crate::core::trials::Finding;
 use crate::monitor::history::Sample;
-use crate::monitor::ports;
 use crate::monitor::state::{Backlog, Certificate, Limit, Monitor};
+use crate::monitor::{checks, ports};
 use crate::replicaof::Link;
 
 /// A shorter silence of a peer may be a pause, and not a broken link.
@@ -290,6 +290,9 @@ impl NodeReport {
         report.unheard = unheard.map(|(peer, _)| peer.0).collect();
         drop(observed);
 
+        let failures = checks::of_service(monitor).into_iter();
+        report.failed_checks.extend(failures.map(|(check, reason)| (check.to_owned(), reason)));
+
         let mismatches = monitor.core.node().map(Node::mismatches).into_iter().flatten();
         report.mismatches = mismatches.map(|(peer, reason)| (peer.0, reason)).collect();
         for (peer, time) in monitor.core.round_trips().iter() {
@@ -398,6 +401,9 @@ impl ReplicaReport {
                 report.leader = None;
                 report.failure.get_or_insert_with(|| "see the node's log".into());
             }
+        } else if let Some(reason) = store.engine().stall_error() {
+            // A cluster's replica stops in this state, but a standalone store keeps trying.
+            report.failure.get_or_insert(format!("tables cannot be written ({reason})"));
         }
         report
     }

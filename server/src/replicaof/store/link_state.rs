@@ -12,8 +12,8 @@ pub enum LinkState {
         since: Instant,
         /// The last error.
         reason: String,
-        /// Whether the primary is reachable but cannot be followed.
-        is_refused: bool,
+        /// The kind of that error.
+        cause: Cause,
     },
     /// A full sync is in progress, with the bytes received and the total.
     Syncing(u64, u64),
@@ -26,9 +26,22 @@ pub enum LinkState {
     },
 }
 
+/// Why a replica is not connected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The primary does not answer, or has not been tried yet.
+    Unreachable,
+    /// This node has entries that the primary lacks.
+    Diverged,
+    /// Following would form a cycle.
+    Cycle,
+    /// Any other error, such as a wrong password or a failure of this node's disk.
+    Other,
+}
+
 impl LinkState {
     /// Returns the state of a link that has just gone down for this reason.
-    pub fn down(reason: impl Into<String>, is_refused: bool) -> Self {
-        LinkState::Down { since: Instant::now(), reason: reason.into(), is_refused }
+    pub fn down(reason: impl Into<String>, cause: Cause) -> Self {
+        LinkState::Down { since: Instant::now(), reason: reason.into(), cause }
     }
 }

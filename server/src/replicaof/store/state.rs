@@ -15,7 +15,7 @@ use std::time::Duration;
 use strandline_engine::{Error, Index, Result};
 use strandline_node::platform::clock::{self, Instant};
 
-use super::link_state::LinkState;
+use super::link_state::{Cause, LinkState};
 use super::state_file::{Content, StateFile};
 use super::timeline::{Timeline, TimelineHistory};
 use crate::config::Target;
@@ -97,7 +97,7 @@ impl ReplicationState {
             history: Arc::new(history),
             discard_for: None,
             epoch: 0,
-            link: LinkState::down("not tried yet", false),
+            link: LinkState::down("not tried yet", Cause::Unreachable),
             path: Vec::new(),
             stream: None,
             is_stopping: false,
@@ -397,19 +397,19 @@ impl ReplicationState {
 
     /// Records that the connection is down. Returns whether the reason is new, and so worth
     /// logging.
-    pub fn set_down(&self, epoch: u64, reason: &str, is_refused: bool) -> bool {
+    pub fn set_down(&self, epoch: u64, reason: &str, cause: Cause) -> bool {
         let mut inner = lock(&self.inner);
         if !inner.is_current(epoch) {
             return false;
         }
         inner.stream = None;
-        if let LinkState::Down { reason: old, is_refused: was_refused, .. } = &mut inner.link {
+        if let LinkState::Down { reason: old, cause: old_cause, .. } = &mut inner.link {
             let is_news = old != reason;
             reason.clone_into(old);
-            *was_refused = is_refused;
+            *old_cause = cause;
             return is_news;
         }
-        inner.link = LinkState::down(reason, is_refused);
+        inner.link = LinkState::down(reason, cause);
         true
     }
 
@@ -510,7 +510,7 @@ impl Inner {
     /// Ends the current assignment and its connection.
     fn end_epoch(&mut self, reason: &str) {
         self.epoch += 1;
-        self.link = LinkState::down(reason, false);
+        self.link = LinkState::down(reason, Cause::Unreachable);
         self.path.clear();
         if let Some(stream) = self.stream.take() {
             // The connection may already be closed.

@@ -1,7 +1,7 @@
 //! The replication modes. `server/tests/simulated/scripts/chain.txt` tests a longer chain.
 
 use crate::common::cluster::Cluster;
-use crate::common::process::{assert_exit, await_answer};
+use crate::common::process::{assert_exit, await_answer, await_true};
 
 #[test]
 fn a_backup_takes_over_and_min_in_sync_refuses_writes() {
@@ -25,6 +25,9 @@ fn a_backup_takes_over_and_min_in_sync_refuses_writes() {
     assert_eq!(cluster.admin(2, "set --min-in-sync 2").0, 0);
     client.await_word("set key after", "NOREPLICAS too few replicas are in sync");
     client.await_word("get key", "after");
+    let is_named =
+        |(code, text): (i32, String)| code == 1 && text.contains("refuses writes: too few");
+    await_true("the status fails", || is_named(cluster.admin(2, "status")));
     cluster.restart(primary);
     client.await_answer("set key again", "OK");
 }
