@@ -17,7 +17,7 @@ use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::quoted;
 use strandline_engine::{Changes, EngineOptions, Entry, GroupId, StateMachine};
 use strandline_node::backup::Layout;
-use strandline_node::with_placement;
+use strandline_node::{check_forgotten_groups, with_placement};
 use strandline_replication::cluster::{
     ControlConfig, Controller, MAP_FILE, Placement, check_cluster_version,
 };
@@ -29,6 +29,10 @@ use crate::store::{FENCED_FILE, HARD_STATE_FILE, OfflineStore, RESTORED_FILE, st
 /// The remedy for a lost cluster map.
 const FETCH_MAP: &str = "put the current cluster-map back, or start the node while the other nodes \
     run, so that it fetches the map from them";
+
+/// The remedy for an outdated cluster map.
+const REPLACE_MAP: &str = "put the current cluster-map back, or delete this one and start the node \
+    while the other nodes run, so that it fetches the map from them";
 
 /// The remedy for a lost hard state.
 const PUT_BACK: &str = "put the current hard-state back";
@@ -70,6 +74,10 @@ pub(crate) fn check_shared(store: &OfflineStore) -> Result<Vec<Corruption>> {
             let fault = if path.exists() { "has no valid copy" } else { "is missing" };
             let text = format!("the file {fault}, and the node serves nothing without it");
             found.push(irreplaceable(store, Corruption::in_file(&path, text), FETCH_MAP));
+        }
+        Err(replication::Error::Outdated { .. }) if store.has_server_keyspaces() => {
+            let text = "outdated: it is older than the node's other files";
+            found.push(irreplaceable(store, Corruption::in_file(&path, text), REPLACE_MAP));
         }
         Err(error) => found.push(corruption_of(error, &path)?),
     }
@@ -115,9 +123,15 @@ fn irreplaceable(store: &OfflineStore, corruption: Corruption, remedy: &str) -> 
         return corruption.with_remedy(remedy);
     }
 
+    // An intact map lists all groups, so none of them can be left out.
+    let way_out = if corruption.is_in(&store.dir().join(MAP_FILE)) {
+        "; to give up a group that cannot be repaired, move its directory out of groups/"
+    } else {
+        ""
+    };
     let mut corruption = corruption.with_remedy(format!(
         "{remedy}; if no other node is left, `strandline repair {} --without-peers` shows how to \
-         keep the keys, once nothing else is corrupt",
+         keep the keys, once nothing else is corrupt{way_out}",
         quoted(store.dir())
     ));
     corruption.needs_new_cluster = true;
@@ -131,7 +145,13 @@ pub(crate) fn is_alone(store: &OfflineStore) -> bool {
 
 fn open_map(store: &OfflineStore) -> replication::Result<Option<Controller>> {
     // The controller is never stepped, so its tick and its seed do not matter.
-    Controller::open(store.scratch_disk(), store.dir(), ControlConfig::new(1000, 1))
+    let opened = Controller::open(store.scratch_disk(), store.dir(), ControlConfig::new(1000, 1))?;
+
+    // Another application may open groups that its map does not list.
+    if let Some(controller) = opened.as_ref().filter(|_| store.has_server_keyspaces()) {
+        check_forgotten_groups(&**store.disk(), store.dir(), controller.map())?;
+    }
+    Ok(opened)
 }
 
 /// Returns the groups whose replica the map has bound to a directory on this node. That happens

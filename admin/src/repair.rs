@@ -10,9 +10,9 @@
 //! original. Tables and the manifest cannot be repaired; the directory must then be restored from a
 //! backup.
 //!
-//! A server's node that has lost its cluster map or a hard state cannot start without peers. With
-//! `--without-peers`, the command prepares its directory to found a new cluster. That moves the
-//! logs into the tables, and keeps no copies.
+//! A server's node that has lost its current cluster map or a hard state cannot start without
+//! peers. With `--without-peers`, the command prepares its directory to found a new cluster. That
+//! moves the logs into the tables, and keeps no copies.
 
 use std::path::Path;
 
@@ -64,7 +64,9 @@ pub(crate) fn run(args: &RepairArgs, owner: &dyn Owner) -> Result<bool> {
     let selections = args.store.each_report()?;
     let has_several = selections.len() > 1;
     if args.apply && has_several {
-        let reason = "the directory holds several groups: select one with --group".into();
+        let reason = "the directory holds several groups: run this without --apply to see what \
+                      each needs, and select one with --group"
+            .into();
         return Err(Error::Usage { reason });
     }
 
@@ -149,8 +151,8 @@ const RESTORE: &str = "restore the whole directory from one backup, never single
 
 /// Advice for corrupt tables without a backup. The copy comes first because a running store trims
 /// its log, which may hold the only good copy.
-const COPY_OUT: &str =
-    "make a copy of the directory, start the store, and if it opens export the readable data";
+const COPY_OUT: &str = "make a copy of the directory, start the store, and if it opens copy out \
+    the readable data; if it does not, keep the directory, which this program cannot repair";
 
 /// The findings and the actions taken.
 #[derive(Debug)]
@@ -172,6 +174,8 @@ struct Report {
     is_unfinished: bool,
     /// Advice for the corruption outside the log, if it can be fixed without a backup.
     remedy: Option<String>,
+    /// Advice for saving the intact data if there is no backup.
+    copy_out: String,
     /// The command line of this invocation, for advice that can be pasted.
     command: String,
 }
@@ -207,6 +211,7 @@ fn repair(args: &RepairArgs, owner: &dyn Owner) -> Result<Report> {
     let peer = peer(&found, &store).filter(|_| !args.without_peers);
     let mut report = Report {
         remedy: remedy(&found, &store),
+        copy_out: copy_out(&found, &store),
         log_corruptions: Vec::new(),
         other_corruptions: Vec::new(),
         peer: peer.clone(),
@@ -289,6 +294,23 @@ fn remedy(found: &verify::Report, store: &OfflineStore) -> Option<String> {
         ));
     }
     (!steps.is_empty()).then(|| steps.join("; "))
+}
+
+/// Returns the advice for saving the intact data of a store whose log is usable.
+fn copy_out(found: &verify::Report, store: &OfflineStore) -> String {
+    let is_alone = !store.is_of_node();
+    #[cfg(feature = "replicated")]
+    let is_alone = is_alone || crate::node::is_alone(store);
+
+    // The export needs the manifest, and only a server has it.
+    if !is_alone || found.flushed.is_none() || !store.has_server_keyspaces() {
+        return COPY_OUT.into();
+    }
+    format!(
+        "save the intact keys with `strandline export intact.rdb --dir {}`, which changes nothing, \
+         and import that file into a server with an empty directory",
+        quoted(store.dir())
+    )
 }
 
 /// Explains why the log is left untouched while tables are corrupt, and what to do instead.
@@ -410,8 +432,8 @@ impl Report {
             }
             (None, false) => {
                 let remedy = self.remedy.clone();
-                let remedy =
-                    remedy.unwrap_or_else(|| format!("{RESTORE}; if there is none, {COPY_OUT}"));
+                let remedy = remedy
+                    .unwrap_or_else(|| format!("{RESTORE}; if there is none, {}", self.copy_out));
                 format!("nothing was changed: {remedy}")
             }
         }

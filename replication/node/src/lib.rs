@@ -80,7 +80,7 @@ pub use group::network::services::{REQUEST_LEN_MAX, RequestError, service};
 pub use group::{ClusterStatus, GroupHandle, GroupStatus, TICK};
 pub use joining::Joining;
 #[doc(hidden)]
-pub use node::with_placement;
+pub use node::{check_forgotten_groups, with_placement};
 pub use node::{Groups, Hosted, Node, check_zone};
 pub use options::{GroupOptions, LocalData, NodeOptions};
 pub use strandline_engine::{

@@ -57,7 +57,7 @@ use crate::transport::{DatagramStats, link};
 use crate::{Error, GroupHandle, GroupOptions, ModeChange, NodeOptions, Result, TICK};
 use host::HostThread;
 
-pub use host::Hosted;
+pub use host::{Hosted, check_forgotten_groups};
 pub use planner::check_zone;
 
 /// How long [`Node::raise_cluster_version`] waits for all nodes to save the new version.

@@ -5,7 +5,8 @@
 //!
 //! 1. It replays each group on a disk that keeps all changes in memory, and derives the layout. The
 //!    logs say which slots and rules a group has. Only the map has the users, the settings and the
-//!    names of the databases, so these are lost with it.
+//!    names of the databases, so these are lost with it. An outdated map counts as lost, because it
+//!    could bring back revoked passwords.
 //! 2. It saves the layout, and replaces the map by an empty file.
 //! 3. It removes the Raft files of each group, and moves the whole log into the tables. Entries
 //!    that were not committed take effect too, as after `cluster recover`.
@@ -25,6 +26,7 @@ use strandline_engine::{
     discard_entry,
 };
 use strandline_node::backup::{DatabaseLayout, Layout};
+use strandline_node::check_forgotten_groups;
 use strandline_node::platform::clock;
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::slots::Ownership;
@@ -77,9 +79,10 @@ impl Plan {
     /// [`Error::Incomplete`] if keys or committed writes would be missing. Also fails if a store
     /// cannot be opened.
     pub fn new(scratch: &Arc<dyn Disk>, dir: &Path, stored: Vec<GroupId>) -> Result<Plan> {
-        // The controller is never stepped, so its tick and its seed do not matter.
-        let controller = Controller::open(scratch.clone(), dir, ControlConfig::new(1000, 1))?;
-        let of_map = controller.map(|controller| Layout::of_map(controller.map()));
+        let of_map = match layout_of_map(scratch, dir) {
+            Err(strandline_replication::Error::Outdated { .. }) => None,
+            layout => layout?,
+        };
         let mut layout = of_map.or(Layout::of_restored(dir)?).unwrap_or_else(|| Layout {
             databases: Default::default(),
             last_group: stored.iter().map(|group| group.0).max().unwrap_or(0) + GROUP_IDS_SKIPPED,
@@ -157,6 +160,19 @@ impl Plan {
         }
         Ok(db.close()?)
     }
+}
+
+/// Returns the layout of the map in `dir`, unless that is lost.
+fn layout_of_map(
+    scratch: &Arc<dyn Disk>,
+    dir: &Path,
+) -> strandline_replication::Result<Option<Layout>> {
+    // The controller is never stepped, so its tick and its seed do not matter.
+    let controller = Controller::open(scratch.clone(), dir, ControlConfig::new(1000, 1))?;
+    let Some(controller) = controller else { return Ok(None) };
+
+    check_forgotten_groups(&**scratch, dir, controller.map())?;
+    Ok(Some(Layout::of_map(controller.map())))
 }
 
 /// Opens a replica as a standalone store, which applies its whole log unless a snapshot has
@@ -280,7 +296,7 @@ fn add_to_home(layout: &mut Layout, owners: &Owners, id: u64) -> Result<()> {
 }
 
 /// Hides the entries and the saved state of Raft from a machine.
-struct WithoutRaft(Box<dyn StateMachine>);
+pub(super) struct WithoutRaft(pub(super) Box<dyn StateMachine>);
 
 impl StateMachine for WithoutRaft {
     fn observe(&mut self, entry: &Entry<'_>) {

@@ -46,8 +46,16 @@ pub(super) fn attach_when_joined(server: &Arc<Server>) -> Result<()> {
 ///
 /// # Errors
 ///
-/// If the directory holds a standalone store, or none of its replicas can be opened.
+/// If the directory holds a standalone store or an outdated map, or none of its replicas can be
+/// opened.
 fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
+    // This comes first, because a client could otherwise create a database.
+    if let Some(map) = node.map() {
+        let disk = disk::open_plain(node.dir()).map_err(strandline_engine::Error::from)?;
+        strandline_node::check_forgotten_groups(&*disk, node.dir(), &map)
+            .map_err(strandline_node::Error::from)?;
+    }
+
     server.set_node(node.clone());
     if let Some(map) = node.map() {
         users::take(server, &map);

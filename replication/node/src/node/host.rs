@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use strandline_disk::{Disk, rename_durably};
 use strandline_engine::MemoryBudget;
-use strandline_replication::cluster::{ClusterMap, RecoveryHistory};
+use strandline_replication::cluster::{ClusterMap, MAP_FILE, RecoveryHistory};
 use strandline_replication::group::{Application, GroupId};
 use strandline_replication::{
     Comparison, Participation, ReplicaId, has_lost_commit_point, set_aside, stored_commit_point,
@@ -370,6 +370,40 @@ impl Host {
 /// the map can be given an old version by a peer.
 fn is_newer(group: GroupId, replica: ReplicaId, map: &ClusterMap) -> bool {
     group.0 > map.last_group || replica.generation() > map.last_generation
+}
+
+/// Checks that `map`, which was read from `dir`, has not forgotten a group that is stored there.
+///
+/// A map is saved before its groups are created, so such a group proves that the map is outdated,
+/// even if its watermark is gone. The next new database would get that group's id and its keys. A
+/// node with peers passes, because they send it the current map.
+///
+/// # Errors
+///
+/// [`Outdated`](strandline_replication::Error::Outdated), or an error of the disk.
+pub fn check_forgotten_groups(
+    disk: &dyn Disk,
+    dir: &Path,
+    map: &ClusterMap,
+) -> strandline_replication::Result<()> {
+    if map.nodes.len() > 1 {
+        return Ok(());
+    }
+
+    let is_forgotten = |group: &GroupId| {
+        group.0 > map.last_group
+            && matches!(stored_replica(disk, dir, *group), Ok(Some((of, _))) if of == map.cluster.0)
+    };
+    let Some(group) = disk::stored_groups(disk, dir)?.into_iter().find(is_forgotten) else {
+        return Ok(());
+    };
+    let reason = format!(
+        "it is older than {}; put the current file back; if other nodes are running, you can \
+         instead delete it, so that the node fetches the map from them; a server without other \
+         nodes keeps its keys with `strandline repair DIR --without-peers`",
+        group.dir(dir).display()
+    );
+    Err(strandline_replication::Error::Outdated { path: dir.join(MAP_FILE), reason })
 }
 
 /// The groups of which the node has files.

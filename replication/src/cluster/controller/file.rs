@@ -70,9 +70,10 @@ impl Record {
         let reason = format!(
             "it holds version {} of the cluster map, and lacks a later save of version {version}; \
              put the current file back; if other nodes are running, you can instead delete it, so \
-             that the node fetches the map from them; in a cluster of one, you can give up the later \
-             changes of users and databases: move away each directory in groups/ with a number \
-             above {}, which a new database would otherwise get, and delete {}",
+             that the node fetches the map from them; a server without other nodes keeps its keys \
+             with `strandline repair DIR --without-peers`; any other cluster of one can give up the \
+             later changes: move away each directory in groups/ with a number above {}, and delete \
+             {}",
             self.map.version,
             self.map.last_group,
             watermark::path_of(path).display()
