@@ -3,7 +3,7 @@
 use store_admin::REPLACE_NODE;
 use strandline_cli_common::error::advice::{DISK_FULL, advice, advice_on};
 use strandline_cli_common::error::{EXIT_CANNOT, EXIT_USAGE, Error};
-use strandline_node::Error::{Replica, Unauthenticated};
+use strandline_node::Error::{InvalidInput, Replica, Unauthenticated};
 use strandline_server::config::ConfigError;
 use strandline_server::error::Error as ServerError;
 
@@ -45,7 +45,7 @@ fn exit_code(error: &ServerError) -> u8 {
         ServerError::Config(ConfigError::Unreadable { .. }) => EXIT_CANNOT,
         ServerError::Config(_)
         | ServerError::Public(_)
-        | ServerError::Node(Unauthenticated)
+        | ServerError::Node(InvalidInput(_) | Unauthenticated)
         | ServerError::Unauthenticated
         | ServerError::Tls(_) => EXIT_USAGE,
         _ => EXIT_CANNOT,

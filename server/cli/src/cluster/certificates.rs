@@ -13,7 +13,7 @@ const NODE: &str = "node";
 /// Generate a certificate authority and a TLS certificate for the nodes.
 #[derive(Debug, Args)]
 pub(crate) struct CertificatesArgs {
-    /// The output directory. An existing certificate authority in it is reused.
+    /// The output directory. An existing authority is reused, and a certificate is replaced.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// The name of the certificate's files. All nodes can use the same certificate.
