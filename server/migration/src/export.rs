@@ -205,7 +205,7 @@ fn check_replaceable(path: &Path) -> Result<()> {
         "{} exists and is not an earlier export; move it away, or choose another file",
         path.display()
     );
-    Err(Error::Usage { reason })
+    Err(Error::Refused { reason })
 }
 
 /// Returns the oldest format that can hold the keys.
