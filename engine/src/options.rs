@@ -65,6 +65,10 @@ pub struct Options {
     /// changes in memory, so it never changes the directory.
     #[doc(hidden)]
     pub is_reader: bool,
+    /// Whether a reader opens although some tables are missing or have corrupt metadata. The reads
+    /// that depend on those tables then fail. It has no effect without `is_reader`.
+    #[doc(hidden)]
+    pub allows_lost_tables: bool,
 }
 
 impl Default for Options {
@@ -85,6 +89,7 @@ impl Default for Options {
             allows_zstd: true,
             predecessor: None,
             is_reader: false,
+            allows_lost_tables: false,
         }
     }
 }

@@ -36,6 +36,7 @@ mod format;
 pub mod fuzzing;
 mod load;
 mod lookup;
+mod lost;
 mod metadata;
 mod predecessor;
 mod read_ahead;

@@ -27,6 +27,7 @@ use super::format::properties;
 use super::format::trailer::{self, Compression, Extent};
 use super::load::{CacheUnit, Miss, ReadMode};
 use super::lookup::{Lookup, Successes};
+use super::lost::LostFile;
 use super::metadata::{Fetched, Metadata, Piece, relative};
 use super::read_ahead::ReadAhead;
 use super::window::Window;
@@ -162,6 +163,35 @@ impl Table {
             table.keep_metadata(&bytes).map_err(|corruption| corruption.of(&table.path))?;
         }
         Ok(table)
+    }
+
+    /// Returns a stand-in for a table that has failed to open with `error`. Every read within its
+    /// key range fails with that error, so it still hides the cells of older tables.
+    pub(crate) fn lost(
+        dir: &Path,
+        meta: TableMeta,
+        cache: Arc<BlockCache>,
+        error: strandline_wal::Error,
+    ) -> Arc<Table> {
+        Arc::new_cyclic(|this| Table {
+            path: dir.join(file_name(meta.id)),
+            header: Header::new(meta.written_as, Compression::None),
+            _bounds_memory: charge_bounds(&meta, &cache),
+            file: Arc::new(LostFile(error)),
+            block_count: 1,
+            // Each read tries to load the metadata first, and allocates its length.
+            blocks_end: to_usize(meta.size).saturating_sub(FOOTER_LEN),
+            meta,
+            metadata: Arc::default(),
+            owner: cache.blocks.owner(),
+            has_cached: AtomicBool::new(false),
+            read_ahead: CachePadded::default(),
+            this: Weak::clone(this),
+            read_before: Mutex::default(),
+            successes: CachePadded::default(),
+            cache,
+            origin: None,
+        })
     }
 
     /// Returns whether the metadata has been read.

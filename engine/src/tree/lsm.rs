@@ -36,6 +36,7 @@ use strandline_disk::Disk;
 
 use crate::compaction::flush::{Ingested, Sealed};
 use crate::compaction::output::Storage;
+use crate::error::as_corruption;
 use crate::manifest::edit::{Edit, MACHINE_STATE_LEN_MAX};
 use crate::manifest::version::Version;
 use crate::manifest::{Manifest, table_of_name};
@@ -208,6 +209,11 @@ impl Tree {
         let cache = predecessor.as_ref().map_or_else(|| options.block_cache(), |old| old.cache());
         let mut metadata_len = 0;
         let open = |meta: &TableMeta| {
+            if options.is_reader && options.allows_lost_tables {
+                return open_table(&disk, dir, meta, &cache, |_| true).or_else(|error| {
+                    Ok(Table::lost(dir, meta.clone(), Arc::clone(&cache), as_corruption(error)?))
+                });
+            }
             let reads_metadata = |len: usize| {
                 metadata_len = len.saturating_add(metadata_len);
                 metadata_len <= OPENING_METADATA_MAX

@@ -7,6 +7,7 @@
 //! - [`view`] and [`visible`] serve reads, with help from `dead_ranges`.
 //! - [`multi_get`] keeps the disk reads of many lookups in flight together.
 //! - [`scrub`] looks for latent corruption, and [`verify`] checks every file at once.
+//! - `salvage` lists the keys around corrupt blocks and missing tables.
 
 mod dead_ranges;
 mod estimate;
@@ -14,6 +15,7 @@ pub(crate) mod ingest;
 pub(crate) mod lsm;
 pub(crate) mod multi_get;
 mod reclaim;
+mod salvage;
 pub(crate) mod scrub;
 mod stats;
 pub(crate) mod verify;

@@ -3,15 +3,17 @@
 //!
 //! Every node can answer `PSYNC`, so an export to a server is an [`import`] with the roles
 //! exchanged. A backup is restored into a temporary directory, and then yields the same snapshot.
+//! So does the directory of a stopped server, except for the keys that damaged tables have lost.
 
 use std::io::{BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use strandline_cli_common::error::{self, Error, Result};
 use strandline_cli_common::{interrupt, outln, temp_dir};
 use strandline_node::backup::Point;
+use strandline_redis::feed::salvage::LeftOut;
 use strandline_redis::rdb::{Family, Format, Writer};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 
@@ -20,6 +22,7 @@ use crate::import::{self, Endpoint, Options, Progress, Snapshot, databases};
 
 /// Copy data to an RDB file or to a running Redis or Valkey.
 #[derive(Debug, Args)]
+#[command(group(ArgGroup::new("stored").args(["backup", "dir"])))]
 pub struct ExportArgs {
     /// An RDB file, or a URL like those of `strandline import`.
     #[arg(value_name = "TARGET")]
@@ -47,14 +50,18 @@ pub struct ExportArgs {
     /// Export the backup in this directory or at s3://BUCKET/PREFIX, instead of --node.
     #[arg(long, value_name = "URL", conflicts_with_all = ["follow", "node", "user"])]
     backup: Option<String>,
+    /// Export the intact keys in the directory of a stopped standalone server or cluster of one,
+    /// instead of --node. The directory is not changed, and TARGET must be a new file.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["follow", "node", "user"])]
+    dir: Option<PathBuf>,
     /// The file with the key of an encrypted backup. The export itself is not encrypted.
     #[arg(long, value_name = "FILE", requires = "backup")]
     backup_key_file: Option<PathBuf>,
     /// The state of the backup, as for `strandline restore`. The default is the latest.
     #[arg(long, value_name = "TIME|INDEX|BACKUP", requires = "backup")]
     at: Option<Point>,
-    /// The named database in the backup. On a running cluster, use --user USER@DATABASE.
-    #[arg(long, value_name = "NAME", requires = "backup")]
+    /// The named database in the backup or in --dir. On a running cluster, use --user USER@DATABASE.
+    #[arg(long, value_name = "NAME", requires = "stored")]
     database: Option<String>,
     /// The directory for the snapshots, the changes and a restored backup. The default is TMPDIR.
     #[arg(long, value_name = "DIR")]
@@ -80,12 +87,17 @@ pub struct BackupSource<'a> {
 /// the other databases. The caller supplies it, because only the server can restore its backups.
 pub type Dump = fn(&BackupSource<'_>, &Path) -> Result<Vec<String>>;
 
-/// Runs the subcommand. Exits with 1 if a target server differs from the source.
-pub fn run(args: &ExportArgs, dump: Dump) -> ExitCode {
-    error::exit("export", export(args, dump))
+/// Like [`Dump`], for the directory of a stopped server and the name of a database. Also returns
+/// what the file lacks.
+pub type Salvage = fn(&Path, &str, &Path) -> Result<(Vec<String>, LeftOut)>;
+
+/// Runs the subcommand. Exits with 1 if a target server differs from the source, or if a directory
+/// is damaged.
+pub fn run(args: &ExportArgs, dump: Dump, salvage: Salvage) -> ExitCode {
+    error::exit("export", export(args, dump, salvage))
 }
 
-fn export(args: &ExportArgs, dump: Dump) -> Result<bool> {
+fn export(args: &ExportArgs, dump: Dump, salvage: Salvage) -> Result<bool> {
     let server = Endpoint::parse(
         &args.to,
         &args.from.access.certificates,
@@ -93,6 +105,10 @@ fn export(args: &ExportArgs, dump: Dump) -> Result<bool> {
     )?;
     if server.is_none() && (args.follow || args.merge) {
         let reason = "--follow and --merge need a server, such as redis://127.0.0.1:6379".into();
+        return Err(Error::Usage { reason });
+    }
+    if server.is_some() && args.dir.is_some() {
+        let reason = "--dir writes only to a file, which `strandline import` can then load".into();
         return Err(Error::Usage { reason });
     }
     let node = Endpoint::of_node(&args.from, server.as_ref())?;
@@ -107,7 +123,7 @@ fn export(args: &ExportArgs, dump: Dump) -> Result<bool> {
     interrupt::watch()?;
 
     let Some(server) = server else {
-        return export_file(args, &options, &node, dump).map(|()| true);
+        return export_file(args, &options, &node, dump, salvage);
     };
     let mut destination = import::connect(&server)?;
     let mut progress = Progress::default();
@@ -130,23 +146,47 @@ fn export(args: &ExportArgs, dump: Dump) -> Result<bool> {
 
 /// Returns the flag that selects a named database.
 fn how_to_select(args: &ExportArgs) -> &'static str {
-    if args.backup.is_some() { "--database NAME" } else { "--user USER@DATABASE" }
+    let is_stored = args.backup.is_some() || args.dir.is_some();
+    if is_stored { "--database NAME" } else { "--user USER@DATABASE" }
 }
 
-fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint, dump: Dump) -> Result<()> {
+/// Returns false if the file may lack some data.
+fn export_file(
+    args: &ExportArgs,
+    options: &Options,
+    node: &Endpoint,
+    dump: Dump,
+    salvage: Salvage,
+) -> Result<bool> {
     let path = Path::new(&args.to);
     let failed = |source| Error::Path { operation: "write", path: path.into(), source };
+    if args.dir.is_some() && path.exists() {
+        let reason = format!(
+            "{} exists, and an export with --dir may have fewer keys; choose another file",
+            path.display()
+        );
+        return Err(Error::Refused { reason });
+    }
     check_replaceable(path)?;
     // The file gets its name only when it is complete and durable.
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let file = tempfile::Builder::new().prefix(".strandline-export-").tempfile_in(dir);
     let file = file.map_err(failed)?;
 
-    let (snapshots, others) = match &args.backup {
-        Some(url) => {
+    let mut left_out = LeftOut::default();
+    let (snapshots, others) = match (&args.backup, &args.dir) {
+        (Some(url), _) => {
             read_backup(args, url, dump).map(|(snapshot, others)| (vec![snapshot], others))?
         }
-        None => {
+        (None, Some(dir)) => {
+            let temporary = temp_dir(args.temp_dir.as_deref(), "export")?;
+            let snapshot = temporary.path().join("snapshot.rdb");
+            let others;
+            let database = args.database.as_deref().unwrap_or(DEFAULT_DATABASE);
+            (others, left_out) = salvage(dir, database, &snapshot)?;
+            (vec![Snapshot::open(&snapshot, "the directory")?], others)
+        }
+        (None, None) => {
             let others = databases::find_others(node)?;
             (import::fetch(options, node)?, others)
         }
@@ -172,9 +212,20 @@ fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint, dump: Dump
     file.persist(path).map_err(|error| failed(error.error))?;
     std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
 
+    let is_complete = left_out.files.is_empty() && left_out.keys == 0;
     if options.json {
-        outln!("{}", serde_json::json!({ "keys": keys, "other_databases": others }));
-        return Ok(());
+        let mut json = serde_json::json!({ "keys": keys, "other_databases": others });
+        if !is_complete {
+            let files: Vec<_> = left_out.files.iter().map(|file| file.to_string_lossy()).collect();
+            json["left_out"] = serde_json::json!({
+                "keys": left_out.keys,
+                "names": names(&left_out),
+                "function_libraries": left_out.has_libraries,
+                "files": files,
+            });
+        }
+        outln!("{json}");
+        return Ok(is_complete);
     }
     outln!("exported {keys} keys to {}", path.display());
     if let Format::FieldExpiry(family) = format {
@@ -185,7 +236,27 @@ fn export_file(args: &ExportArgs, options: &Options, node: &Endpoint, dump: Dump
         outln!("some hash fields have an expiry time, so the file needs {servers}");
     }
     databases::print_others(&others, how_to_select(args));
-    Ok(())
+    if !is_complete {
+        print_left_out(&left_out);
+    }
+    Ok(is_complete)
+}
+
+fn print_left_out(left_out: &LeftOut) {
+    for file in &left_out.files {
+        outln!("{} is corrupt or missing", file.display());
+    }
+    outln!("LEFT OUT {} keys whose newest value cannot be read completely", left_out.keys);
+    if !left_out.names.is_empty() {
+        outln!("these are among them, unless they were deleted: {}", names(left_out).join(" "));
+    }
+    if left_out.has_libraries {
+        outln!("LEFT OUT the function libraries, if there were any");
+    }
+}
+
+fn names(left_out: &LeftOut) -> Vec<String> {
+    left_out.names.iter().map(|name| name.escape_ascii().to_string()).collect()
 }
 
 /// Refuses to replace anything but an earlier export. With `export` typed in place of `import`, the

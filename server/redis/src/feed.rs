@@ -11,6 +11,7 @@
 //! - Any other large value is sent in pieces.
 
 pub(crate) mod patch;
+pub mod salvage;
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -138,6 +139,33 @@ impl FeedState {
     }
 }
 
+/// Writes one key to an RDB file, unless it has expired.
+fn write_key(
+    writer: &mut Writer<'_>,
+    view: &View,
+    (database, name): (usize, &[u8]),
+    head: &Head,
+    now_ms: u64,
+) -> Result {
+    if dump::has_expired(view, head, now_ms)? {
+        return Ok(());
+    }
+
+    let mut is_first = true;
+    let mut write = |piece: &mut Vec<u8>| -> Result {
+        let start = usize::from(std::mem::take(&mut is_first));
+        if start > 0 {
+            let expire_ms = head.expire_ms().map(u64::cast_signed);
+            writer.begin_key(database as u64, name, expire_ms, piece[0])?;
+        }
+        writer.write(&piece[start..])?;
+        piece.clear();
+        Ok(())
+    };
+    let (mut last, _) = dump::export(view, head, now_ms, &mut write)?;
+    write(&mut last)
+}
+
 /// The keys of some slots of one group, and their changes. Its methods wait for the disk.
 #[derive(Debug)]
 pub struct Feed {
@@ -208,23 +236,7 @@ impl Feed {
             }
             for database in 0..DATABASE_COUNT {
                 sent.scan(database, slots, |name, head| {
-                    if dump::has_expired(&sent.view, &head, now_ms)? {
-                        return Ok(());
-                    }
-
-                    let mut is_first = true;
-                    let mut write = |piece: &mut Vec<u8>| -> Result {
-                        let start = usize::from(std::mem::take(&mut is_first));
-                        if start > 0 {
-                            let expire_ms = head.expire_ms().map(u64::cast_signed);
-                            writer.begin_key(database as u64, name, expire_ms, piece[0])?;
-                        }
-                        writer.write(&piece[start..])?;
-                        piece.clear();
-                        Ok(())
-                    };
-                    let (mut last, _) = dump::export(&sent.view, &head, now_ms, &mut write)?;
-                    write(&mut last)
+                    write_key(&mut writer, &sent.view, (database, name), &head, now_ms)
                 })?;
             }
         }

@@ -212,12 +212,21 @@ impl Exporter<'_> {
         tracing::info!(client = %self.socket.client.address, "exporting a snapshot");
 
         let now_ms = sources[0].store.now_ms();
+        let is_export = copied.is_some();
         let snapshot = move |sources: &mut [Source], out: &mut dyn Write| {
-            Feed::write_snapshot(sources.iter().map(|source| &source.feed), now_ms, out)?;
+            let feeds = sources.iter().map(|source| &source.feed);
+            let written = Feed::write_snapshot(feeds, now_ms, out);
+            if is_export && let Err(error @ (FeedError::Store(_) | FeedError::Value(_))) = &written
+            {
+                // Only a part of the marker is sent, so that no receiver takes it for the end.
+                write!(out, "-FAILED {} {error}", &marker[1..])?;
+                out.flush()?;
+            }
+            written?;
             Ok(out.write_all(marker.as_bytes())?)
         };
         let sources = self.produce(sources, snapshot).await?;
-        self.stream_changes(sources, copied.is_some()).await
+        self.stream_changes(sources, is_export).await
     }
 
     /// Opens feeds that have every write which was acknowledged before. Also returns the slots of a

@@ -70,6 +70,8 @@ use spool::Spool;
 const NAMED_KEYS_MAX: usize = 10;
 /// A source is asked for its snapshots this many times, once a second.
 const DOWNLOADS_MAX: u32 = 60;
+/// After this many failed attempts, which a failover can take, the user is told why they wait.
+const QUIET_DOWNLOADS: u32 = 5;
 
 /// Copy data from an RDB file or from a running Redis or Valkey.
 #[derive(Debug, Args)]
@@ -362,19 +364,35 @@ fn download(args: &Options, nodes: &mut Nodes, copied: Option<&Origin>) -> Resul
         Ok(Download { snapshots, spools, origin })
     };
 
-    for _ in 1..DOWNLOADS_MAX {
+    for count in 1..DOWNLOADS_MAX {
         match attempt(nodes) {
-            Err(error) if nodes.fail_over(&error) => {}
+            Err(error) if nodes.fail_over(&error) => {
+                if count == QUIET_DOWNLOADS {
+                    print_error(format_args!("{error}; trying up to {DOWNLOADS_MAX} times"));
+                }
+            }
             // The only node may be restarting.
             Err(Error::Connection { .. }) if copied.is_some() => {}
-            result => return result,
+            result => return result.map_err(name_snapshot_failure),
         }
         if !nodes.has_met_stranger() {
             std::thread::sleep(Duration::from_secs(1));
         }
         interrupt::check()?;
     }
-    attempt(nodes)
+    attempt(nodes).map_err(name_snapshot_failure)
+}
+
+/// Replaces the error for a broken connection if the source has said why it has closed it.
+fn name_snapshot_failure(error: Error) -> Error {
+    match error {
+        Error::Connection { address, source }
+            if source.get_ref().is_some_and(|inner| inner.is::<source::SnapshotFailure>()) =>
+        {
+            refused(format!("{address} cannot read all of its data: {source}"))
+        }
+        error => error,
+    }
 }
 
 /// Checks, copies and compares the snapshot of a backup.

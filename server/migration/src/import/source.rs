@@ -9,7 +9,7 @@
 //! [`Nodes`] can supply that, if it has reached the log [`Positions`] that were already copied.
 
 use std::collections::VecDeque;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -340,7 +340,8 @@ impl Part {
         while received < len && marker.is_none_or(|marker| tail != marker.as_bytes()) {
             interrupt::check()?;
             if stream.received().is_empty() {
-                stream.fill().map_err(broken(&node.address))?;
+                let explain = |error| explain_failure(path, marker).unwrap_or(error);
+                stream.fill().map_err(explain).map_err(broken(&node.address))?;
             }
             let bytes = stream.received();
             let count = bytes.len().min(usize::try_from(len - received).unwrap_or(usize::MAX));
@@ -364,6 +365,33 @@ impl Part {
             left_out,
         })
     }
+}
+
+/// The reason that a Strandline source has given for ending its snapshot early.
+#[derive(Debug)]
+pub(super) struct SnapshotFailure(String);
+
+impl fmt::Display for SnapshotFailure {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for SnapshotFailure {}
+
+/// Returns the [`SnapshotFailure`] at the end of the unfinished snapshot in `path`, if it has one.
+fn explain_failure(path: &Path, marker: Option<&str>) -> Option<io::Error> {
+    /// The reason is a sentence with a few paths.
+    const REASON_LEN_MAX: u64 = 16 << 10;
+
+    let mut file = fs::File::open(path).ok()?;
+    let start = file.metadata().ok()?.len().saturating_sub(REASON_LEN_MAX);
+    let mut end = Vec::new();
+    file.seek(SeekFrom::Start(start)).and_then(|_| file.read_to_end(&mut end)).ok()?;
+
+    let end = String::from_utf8_lossy(&end);
+    let (_, reason) = end.rsplit_once(&format!("-FAILED {} ", marker?.get(1..)?))?;
+    Some(io::Error::other(SnapshotFailure(reason.to_owned())))
 }
 
 /// The replication stream after the snapshot.

@@ -4,7 +4,8 @@
 //! passes on what clients of this node wait for: events, messages and the replies of blocked
 //! commands.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -27,6 +28,7 @@ use crate::encoding::databases::{self, Databases, Directory};
 use crate::encoding::head::{self, Head};
 use crate::encoding::{DATA, ELEMENTS, REPLIES, key};
 use crate::error::malformed;
+use crate::feed::salvage::damaged_file;
 use crate::slots::{Ledger, RowKey, Shard, SharedSlots, Stage};
 use crate::state::apply::{KEYSPACES, State};
 use crate::state::cache::{Cache, Write};
@@ -77,6 +79,9 @@ pub struct Shared {
     /// Shows the request that the executor is running, and stops it.
     pub kill_switch: KillSwitch,
     sessions: Sessions,
+    /// Set if the store is opened only to export its intact keys. It collects the damaged files
+    /// because of which the replay has dropped keys.
+    skipped_files: OnceLock<Mutex<BTreeSet<PathBuf>>>,
     /// Locked while messages are delivered, which keeps them in order.
     broadcasts: Mutex<Broadcasts>,
     pub(super) replica_watches: Mutex<ReplicaWatches>,
@@ -101,6 +106,27 @@ impl Shared {
     pub fn for_prefixes(group: GroupId) -> Self {
         let slots = SharedSlots::beginning_with(group, Ledger::for_prefixes());
         Self { slots, ..Self::default() }
+    }
+
+    /// Makes the machine drop a key whose expiry time changes while its head is lost, instead of
+    /// failing. The store must be one whose changes are discarded.
+    pub fn skip_damage_in_replay(&self) {
+        self.skipped_files.get_or_init(Mutex::default);
+    }
+
+    /// Returns the damaged files because of which keys were dropped.
+    pub(crate) fn files_skipped_in_replay(&self) -> BTreeSet<PathBuf> {
+        self.skipped_files.get().map(|files| lock(files).clone()).unwrap_or_default()
+    }
+
+    /// Passes on the `error` of a renewal, unless the key is to be dropped.
+    fn skip_renewal(&self, error: Error) -> Result<()> {
+        let Some(files) = self.skipped_files.get() else { return Err(error) };
+        let mut files = lock(files);
+        files.extend(damaged_file(&error));
+        // A later renewal of a dropped key finds no head.
+        let is_missing = matches!(error, Error::Malformed { .. }) && !files.is_empty();
+        if is_missing || damaged_file(&error).is_some() { Ok(()) } else { Err(error) }
     }
 
     /// Returns the host that the server has set, or one that does nothing.
@@ -513,8 +539,10 @@ impl Application for RedisMachine {
                     }
                 }
                 Change::Renewal(expire_ms, key) => {
-                    let head = renewed_head(changes, key, expire_ms)?;
-                    self.install_row((DATA, key, Some(&head)), changes)?;
+                    let head = renewed_head(changes, key, expire_ms).map(Some);
+                    let head =
+                        head.or_else(|error| self.shared.skip_renewal(error).map(|()| None))?;
+                    self.install_row((DATA, key, head.as_deref()), changes)?;
                     put_rows += 1;
                     for keys in &listeners {
                         keys.note(key, index);

@@ -20,3 +20,9 @@ fn mistakes_are_refused_with_a_reason() {
 fn a_node_without_peers_keeps_its_keys_after_losing_a_small_file() {
     transcript::run("cli", "lost_files");
 }
+
+#[test]
+#[ignore = "slow"]
+fn the_intact_keys_of_a_store_with_a_damaged_table_are_exported() {
+    transcript::run("cli", "damaged_tables");
+}
