@@ -79,9 +79,9 @@ pub use group::network::control::FENCED_FILE;
 pub use group::network::services::{REQUEST_LEN_MAX, RequestError, service};
 pub use group::{ClusterStatus, GroupHandle, GroupStatus, TICK};
 pub use joining::Joining;
+pub use node::{Groups, Hosted, Node, check_zone};
 #[doc(hidden)]
 pub use node::{check_forgotten_groups, with_placement};
-pub use node::{Groups, Hosted, Node, check_zone};
 pub use options::{GroupOptions, LocalData, NodeOptions};
 pub use strandline_engine::{
     Batch, Changes, Direction, EngineOptions, Entry, EntryHeader, Error as StorageError, Index,

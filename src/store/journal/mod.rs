@@ -866,6 +866,24 @@ mod tests {
     }
 
     #[test]
+    fn an_erased_journal_stays_erased_after_a_power_cut() {
+        for seed in 0..20 {
+            let disk = SimulatedDisk::new(seed);
+            let db = open(&disk);
+            db.put("secret", "").unwrap();
+            // The kernel may make the files durable at any time.
+            disk.sync_dir("/db".as_ref()).unwrap();
+            let writer = db.store().writer().unwrap().into_owned();
+            let crate::store::log::Log::Local(journal) = writer.log() else { unreachable!() };
+
+            journal.erase(writer.engine()).unwrap();
+            disk.power_cut();
+            drop((writer, db));
+            assert!(paths(&*disk, "/db".as_ref()).unwrap().is_empty(), "seed {seed}");
+        }
+    }
+
+    #[test]
     fn the_journal_keeps_working_after_a_failed_erasure() {
         for seed in 0..20 {
             let disk = SimulatedDisk::new(seed);
