@@ -150,7 +150,8 @@ fn of_in_sync(core: &Core) -> Option<String> {
         // A new group gets no writes until it has been filled and owns slots.
         let database = map.databases.get(&plan.database)?;
         let is_used = !database.is_divided() || !database.slots.slots_of(group).is_empty();
-        let (in_sync, min) = (plan.in_sync.len(), plan.min_in_sync);
+        let in_sync = plan.in_sync.len();
+        let min = plan.min_in_sync;
         (is_used && store.group().status().is_leader).then(|| {
             format!(
                 "too few replicas of group {group} are in sync ({in_sync}, and min-in-sync is \

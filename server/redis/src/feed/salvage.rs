@@ -7,15 +7,14 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::PathBuf;
 
-use strandline_disk::Error as Fault;
-use strandline_engine::{Error, Read};
+use strandline_engine::Read;
 
 use super::{Feed, FeedError, FeedState, LIBRARIES_SLOT, Result, write_key};
 use crate::commands::dump;
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::head::Head;
 use crate::encoding::{DATA, key};
-use crate::error::Failure;
+use crate::error::{Failure, damaged_file};
 use crate::rdb::{self, Writer};
 
 /// The most names of keys that are reported.
@@ -43,17 +42,6 @@ impl LeftOut {
         let Some(path) = damaged_file(error) else { return result.map(Some) };
         self.files.insert(path);
         Ok(None)
-    }
-}
-
-/// Returns the file that `error` reports as corrupt, missing or unreadable.
-pub(crate) fn damaged_file(error: &Error) -> Option<PathBuf> {
-    match error {
-        Error::Wal(Fault::Corruption { path, .. } | Fault::Foreign { path, .. }) => {
-            Some(path.clone())
-        }
-        Error::Wal(fault @ Fault::Io { path, .. }) if fault.is_unreadable() => Some(path.clone()),
-        _ => None,
     }
 }
 
