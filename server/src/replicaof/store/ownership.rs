@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use strandline_disk::{Disk, remove_durably};
-use strandline_engine::{Engine, Error, Result, group_dir, log_dir};
+use strandline_engine::{Engine, Error, Result, group_dir, log_dir, state_dir};
 use strandline_node::backup::{DatabaseLayout, Layout, prepare_founder};
 use strandline_node::platform::disk;
 use strandline_replication::cluster::MAP_FILE;
 
 use crate::core::Store;
-use crate::replicaof::store::state_file::STATE_FILE;
+use crate::replicaof::store::state_file::{self, STATE_FILE};
 
 /// Refuses to open a cluster node's directory as standalone. The other nodes would never see its
 /// writes.
@@ -39,13 +39,27 @@ pub fn refuse_cluster_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
 pub(super) fn refuse_lost_store(disk: &dyn Disk, dir: &Path) -> Result<()> {
     let name = dir.join(strandline_backup::NAME_FILE);
     let group = group_dir(dir);
-    if !disk.exists(&name)? || disk.exists(&group)? && !disk.list(&group)?.is_empty() {
+    if !disk.exists(&name)? {
+        return Ok(());
+    }
+
+    // A cleanup job or a missing mount can leave the directories, and a lock file in them.
+    let has = |dir: &Path, suffix: &str| -> Result<bool> {
+        Ok(disk.exists(dir)? && disk.list(dir)?.iter().any(|name| name.ends_with(suffix)))
+    };
+    if has(&log_dir(dir), ".segment")? || has(&state_dir(dir), "CURRENT")? {
+        return Ok(());
+    }
+
+    // A full sync removes the old store before it installs the new one.
+    let state = group.join(STATE_FILE);
+    if disk.exists(&state)? && state_file::read(disk, &state)?.copy.is_some() {
         return Ok(());
     }
 
     let reason = format!(
-        "{} is missing or empty, but {} shows that there was a store; mount it or put it back, or \
-         restore a backup into a new directory; to start without any data, delete that file",
+        "the files in {} are missing, but {} shows that there was a store; mount them or put them \
+         back, or restore a backup into a new directory; to start without any data, delete that file",
         group.display(),
         name.display()
     );
