@@ -303,13 +303,14 @@ fn copy_out(found: &verify::Report, store: &OfflineStore) -> String {
     let is_alone = is_alone || crate::node::is_alone(store);
 
     // The export needs the manifest, and only a server has it.
-    if !is_alone || found.flushed.is_none() || !store.has_server_keyspaces() {
+    if found.flushed.is_none() || !store.has_server_keyspaces() {
         return COPY_OUT.into();
     }
     format!(
-        "save the intact keys with `strandline export intact.rdb --dir {}`, which changes nothing, \
-         and import that file into a server with an empty directory",
-        quoted(store.dir())
+        "save the intact keys with `strandline export intact.rdb --dir {}{}`, which changes \
+         nothing, and import that file into a server with an empty directory",
+        quoted(store.dir()),
+        if is_alone { "" } else { " --without-peers" }
     )
 }
 

@@ -98,7 +98,7 @@ pub fn run() -> ExitCode {
         Command::Backup(command) => backup::run(&command),
         Command::Restore(arguments) => backup::restore(&arguments),
         Command::Import(arguments) => import::run(&arguments),
-        Command::Export(arguments) => export::run(&arguments, backup::dump, backup::salvage),
+        Command::Export(arguments) => backup::export(&arguments),
         Command::Config(command) => error::exit("config", config::run(&command).map(|()| true)),
         Command::Notify(command) => error::exit("notify test", notify::run(&command)),
         Command::Demo(arguments) => demo::run(arguments),

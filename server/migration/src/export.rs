@@ -20,6 +20,10 @@ use strandline_replication::cluster::DEFAULT_DATABASE;
 use crate::Target;
 use crate::import::{self, Endpoint, Options, Progress, Snapshot, databases};
 
+/// The warning for an export with `--without-peers`.
+const WITHOUT_PEERS: &str = "if this node had peers, the file may lack acknowledged writes, or have writes that never \
+     committed";
+
 /// Copy data to an RDB file or to a running Redis or Valkey.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("stored").args(["backup", "dir"])))]
@@ -54,6 +58,10 @@ pub struct ExportArgs {
     /// instead of --node. The directory is not changed, and TARGET must be a new file.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["follow", "node", "user"])]
     dir: Option<PathBuf>,
+    /// Export --dir even though its node has peers or has lost its cluster map, because no other
+    /// node is left. The file may lack acknowledged writes, or have writes that never committed.
+    #[arg(long, requires = "dir", conflicts_with_all = ["backup", "follow", "node", "user"])]
+    without_peers: bool,
     /// The file with the key of an encrypted backup. The export itself is not encrypted.
     #[arg(long, value_name = "FILE", requires = "backup")]
     backup_key_file: Option<PathBuf>,
@@ -66,6 +74,24 @@ pub struct ExportArgs {
     /// The directory for the snapshots, the changes and a restored backup. The default is TMPDIR.
     #[arg(long, value_name = "DIR")]
     temp_dir: Option<PathBuf>,
+}
+
+impl ExportArgs {
+    /// The file to be written, if the source is the directory of a stopped server.
+    pub fn salvage_file(&self) -> Option<&Path> {
+        self.dir.is_some().then(|| Path::new(&self.to))
+    }
+}
+
+/// One database in the directory of a stopped server.
+#[derive(Debug)]
+pub struct DirectorySource<'a> {
+    /// The directory.
+    pub dir: &'a Path,
+    /// The name of the database.
+    pub database: &'a str,
+    /// Whether the user has stated that no other node is left.
+    pub without_peers: bool,
 }
 
 /// One database in a backup.
@@ -87,9 +113,8 @@ pub struct BackupSource<'a> {
 /// the other databases. The caller supplies it, because only the server can restore its backups.
 pub type Dump = fn(&BackupSource<'_>, &Path) -> Result<Vec<String>>;
 
-/// Like [`Dump`], for the directory of a stopped server and the name of a database. Also returns
-/// what the file lacks.
-pub type Salvage = fn(&Path, &str, &Path) -> Result<(Vec<String>, LeftOut)>;
+/// Like [`Dump`], for the directory of a stopped server. Also returns what the file lacks.
+pub type Salvage = fn(&DirectorySource<'_>, &Path) -> Result<(Vec<String>, LeftOut)>;
 
 /// Runs the subcommand. Exits with 1 if a target server differs from the source, or if a directory
 /// is damaged.
@@ -183,7 +208,8 @@ fn export_file(
             let snapshot = temporary.path().join("snapshot.rdb");
             let others;
             let database = args.database.as_deref().unwrap_or(DEFAULT_DATABASE);
-            (others, left_out) = salvage(dir, database, &snapshot)?;
+            let source = DirectorySource { dir, database, without_peers: args.without_peers };
+            (others, left_out) = salvage(&source, &snapshot)?;
             (vec![Snapshot::open(&snapshot, "the directory")?], others)
         }
         (None, None) => {
@@ -215,6 +241,9 @@ fn export_file(
     let is_complete = left_out.files.is_empty() && left_out.keys == 0;
     if options.json {
         let mut json = serde_json::json!({ "keys": keys, "other_databases": others });
+        if args.without_peers {
+            json["warning"] = WITHOUT_PEERS.into();
+        }
         if !is_complete {
             let files: Vec<_> = left_out.files.iter().map(|file| file.to_string_lossy()).collect();
             json["left_out"] = serde_json::json!({
@@ -236,6 +265,9 @@ fn export_file(
         outln!("some hash fields have an expiry time, so the file needs {servers}");
     }
     databases::print_others(&others, how_to_select(args));
+    if args.without_peers {
+        outln!("{WITHOUT_PEERS}");
+    }
     if !is_complete {
         print_left_out(&left_out);
     }

@@ -44,6 +44,9 @@ use super::restore::{self, Owners};
 /// groups skip this many ids.
 const GROUP_IDS_SKIPPED: u64 = 1000;
 
+/// The reason why no keys can be read from the directory of a witness.
+pub(super) const WITNESS: &str = "this node is a witness and holds no data";
+
 /// The reason why a directory cannot found a new cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -79,27 +82,9 @@ impl Plan {
     /// [`Error::Incomplete`] if keys or committed writes would be missing. Also fails if a store
     /// cannot be opened.
     pub fn new(scratch: &Arc<dyn Disk>, dir: &Path, stored: Vec<GroupId>) -> Result<Plan> {
-        let of_map = match layout_of_map(scratch, dir) {
-            Err(strandline_replication::Error::Outdated { .. }) => None,
-            layout => layout?,
-        };
-        let mut layout = of_map.or(Layout::of_restored(dir)?).unwrap_or_else(|| Layout {
-            databases: Default::default(),
-            last_group: stored.iter().map(|group| group.0).max().unwrap_or(0) + GROUP_IDS_SKIPPED,
-            users: USERS_HEADER.to_vec(),
-            ..Layout::standalone()
-        });
-
-        let mut owners = Owners::new();
-        for group in &stored {
-            owners.insert(group.0, replay(scratch, dir, *group, &layout)?);
-            layout.last_group = layout.last_group.max(group.0);
-        }
-        add_unlisted(&mut layout, &owners)?;
-
-        restore::settle(&mut layout, &owners).map_err(|slots| {
-            Error::Incomplete(format!("no single group on this node has the slots {slots}"))
-        })?;
+        let of_map = open_map(scratch, dir)?.map(|controller| Layout::of_map(controller.map()));
+        let replay = |group, layout: &Layout| replay(scratch, dir, group, layout);
+        let layout = derive_layout(dir, of_map, &stored, replay)?;
         Ok(Plan { layout, stored })
     }
 
@@ -162,17 +147,48 @@ impl Plan {
     }
 }
 
-/// Returns the layout of the map in `dir`, unless that is lost.
-fn layout_of_map(
-    scratch: &Arc<dyn Disk>,
-    dir: &Path,
-) -> strandline_replication::Result<Option<Layout>> {
+/// Opens the map in `dir`, unless it is lost or outdated.
+pub(super) fn open_map(scratch: &Arc<dyn Disk>, dir: &Path) -> Result<Option<Controller>> {
     // The controller is never stepped, so its tick and its seed do not matter.
-    let controller = Controller::open(scratch.clone(), dir, ControlConfig::new(1000, 1))?;
-    let Some(controller) = controller else { return Ok(None) };
+    let opened = Controller::open(scratch.clone(), dir, ControlConfig::new(1000, 1));
+    let checked = opened.and_then(|controller| {
+        if let Some(controller) = &controller {
+            check_forgotten_groups(&**scratch, dir, controller.map())?;
+        }
+        Ok(controller)
+    });
+    match checked {
+        Err(strandline_replication::Error::Outdated { .. }) => Ok(None),
+        controller => Ok(controller?),
+    }
+}
 
-    check_forgotten_groups(&**scratch, dir, controller.map())?;
-    Ok(Some(Layout::of_map(controller.map())))
+/// Returns the layout that the logs of the `stored` groups describe. `replay` returns the slots and
+/// the rules that a group has at the end of its log.
+pub(super) fn derive_layout(
+    dir: &Path,
+    of_map: Option<Layout>,
+    stored: &[GroupId],
+    replay: impl Fn(GroupId, &Layout) -> Result<Arc<Ownership>>,
+) -> Result<Layout> {
+    let mut layout = of_map.or(Layout::of_restored(dir)?).unwrap_or_else(|| Layout {
+        databases: Default::default(),
+        last_group: stored.iter().map(|group| group.0).max().unwrap_or(0) + GROUP_IDS_SKIPPED,
+        users: USERS_HEADER.to_vec(),
+        ..Layout::standalone()
+    });
+
+    let mut owners = Owners::new();
+    for group in stored {
+        owners.insert(group.0, replay(*group, &layout)?);
+        layout.last_group = layout.last_group.max(group.0);
+    }
+    add_unlisted(&mut layout, &owners)?;
+
+    restore::settle(&mut layout, &owners).map_err(|slots| {
+        Error::Incomplete(format!("no single group on this node has the slots {slots}"))
+    })?;
+    Ok(layout)
 }
 
 /// Opens a replica as a standalone store, which applies its whole log unless a snapshot has
@@ -323,7 +339,12 @@ impl StateMachine for WithoutRaft {
     }
 
     fn restore(&mut self, state: &[u8]) -> strandline_engine::Result<()> {
-        self.0.restore(&state[replication_state_len(state).unwrap_or(0)..])
+        // A witness saves only the state of Raft.
+        let len = replication_state_len(state);
+        if len == Some(state.len()) {
+            return Err(strandline_engine::Error::WrongDirectory { reason: WITNESS.into() });
+        }
+        self.0.restore(&state[len.unwrap_or(0)..])
     }
 }
 

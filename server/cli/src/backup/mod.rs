@@ -18,9 +18,9 @@ use strandline_cli_common::{interrupt, progress_bar};
 use strandline_node::backup::{self, Archive, Point, Progress, Target};
 use strandline_server::backup::restore::{Kept, Outcome, run_keeping};
 
-pub(crate) use dump::dump;
+use dump::dump;
 pub(crate) use restore::RestoreArgs;
-pub(crate) use salvage::salvage;
+pub(crate) use salvage::export;
 
 /// How often a progress bar is updated.
 const TICK: Duration = Duration::from_millis(50);
