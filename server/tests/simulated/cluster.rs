@@ -142,7 +142,7 @@ impl Machine {
         self.disk.fail_writes_from(0, u64::MAX);
     }
 
-    pub(crate) fn mend_disk(&self) {
+    pub(crate) fn repair_disk(&self) {
         self.disk.clear_faults();
     }
 }

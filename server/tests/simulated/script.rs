@@ -18,7 +18,7 @@
 //! | `kill`, `power-cut`, `restart`, `wipe`, `terminate`, `exited`, `stall`, `resume NAMES` | Acts on servers. |
 //! | `small-disks [MIB]` | Gives the following servers disks that can be filled. |
 //! | `fill-disk`, `free-disk`, `hang-disk NAMES`; `sync-time NAME MS` | Acts on their disks. |
-//! | `fail-disk`, `mend-disk NAMES` | Makes all synced writes of their disks fail, or succeed again. |
+//! | `fail-disk`, `repair-disk NAMES` | Makes all synced writes of their disks fail, or succeed again. |
 //! | `shift-clock NAME SECONDS` | Sets a wall clock ahead of the right time, or behind it. 0 corrects it. |
 //! | `link A B MS [BYTES_PER_SECOND]` | Sets the delay and the bandwidth in each direction. |
 //! | `cut A B`, `isolate NAMES`, `heal` | Cuts the link from `A` to `B`, or all links to other servers; ends all cuts. |
@@ -329,7 +329,7 @@ fn act(machine: &mut Machine, keyword: &str) {
         "fill-disk" => machine.fill_disk(),
         "free-disk" => machine.free_disk(),
         "fail-disk" => machine.fail_disk(),
-        "mend-disk" => machine.mend_disk(),
+        "repair-disk" => machine.repair_disk(),
         "hang-disk" => machine.process().set_sync_time(None),
         _ => panic!("unknown keyword {keyword}"),
     }

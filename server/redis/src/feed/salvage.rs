@@ -20,7 +20,7 @@ use crate::rdb::{self, Writer};
 /// The most names of keys that are reported.
 const NAMES_MAX: usize = 20;
 
-/// What an RDB file of a damaged store lacks.
+/// The keys and libraries that an RDB file of a damaged store lacks.
 #[derive(Debug, Default)]
 pub struct LeftOut {
     /// The files that could not be read completely.
