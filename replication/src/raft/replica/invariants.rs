@@ -10,6 +10,7 @@
 //! | while | this need not hold | because |
 //! |---|---|---|
 //! | Raft restarts | its term and commit index do not fall | it starts from what is on the disk |
+//! | Raft restarts | `applied <= committed` | only the new Raft learns of a snapshot that has replaced a corrupt state |
 //! | the log is stalled | `committed <= last` | Raft counts entries that the log has not taken |
 //! | the log is corrupt | the bounds of `flushed` and `last` | it may be known only in part |
 //! | an exclusive disk task runs | the bounds of `flushed` and `durable` | it may be replacing the log |
@@ -40,7 +41,7 @@ impl Invariants {
     }
 
     /// Asserts the invariants that can be checked without taking the store's locks.
-    pub(super) fn assert_raft(&mut self, core: &Core, is_log_corrupt: bool) {
+    pub(super) fn assert_raft(&mut self, core: &Core, is_log_corrupt: bool, is_restarting: bool) {
         let saved_term = core.hard_state.get().term;
         let term = core.consensus.term();
         let committed = core.consensus.committed();
@@ -51,7 +52,10 @@ impl Invariants {
         *self = Self { saved_term, term, committed };
 
         let applied = core.apply_tracker.applied();
-        assert!(applied <= committed, "entry {applied} is applied, but {committed} is committed");
+        assert!(
+            applied <= committed || is_restarting,
+            "entry {applied} is applied, but {committed} is committed"
+        );
 
         let last = Index(core.log().last());
         assert!(
@@ -158,7 +162,7 @@ mod tests {
         let (core, ..) = parts(&mut replica);
         let committed = Index(core.consensus.committed().0 + 1);
 
-        Invariants { committed, ..Invariants::default() }.assert_raft(core, false);
+        Invariants { committed, ..Invariants::default() }.assert_raft(core, false, false);
     }
 
     #[test]
@@ -169,6 +173,6 @@ mod tests {
         let mut invariants = Invariants { committed, ..Invariants::default() };
 
         invariants.raft_restarted();
-        invariants.assert_raft(core, false);
+        invariants.assert_raft(core, false, false);
     }
 }

@@ -199,7 +199,8 @@ impl RaftReplica {
 
     fn assert_invariants(&mut self, is_tick: bool) {
         let is_log_corrupt = self.log_repair.is_log_corrupt();
-        self.invariants.assert_raft(&self.core, is_log_corrupt);
+        let is_restarting = self.reloaded_log.is_some();
+        self.invariants.assert_raft(&self.core, is_log_corrupt, is_restarting);
 
         // Taking the store's locks would slow every write, so a release build takes them only on
         // ticks.

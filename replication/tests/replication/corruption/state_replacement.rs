@@ -8,7 +8,8 @@
 use std::path::Path;
 
 use strandline_disk::Disk as _;
-use strandline_replication::{Event, Refusal};
+use strandline_engine::Index;
+use strandline_replication::{Body, Event, Refusal};
 
 use crate::common;
 use crate::common::Cluster;
@@ -117,6 +118,37 @@ fn a_follower_that_refuses_snapshots_counts_as_corrupt_until_it_stops_asking() {
     cluster.open(id).unwrap();
     cluster.until("the leader has forgotten it", |cluster| !counts_as_corrupt(cluster));
     assert_eq!(replaced(&cluster, id), 0);
+}
+
+/// Regression: the follower panicked, because its state was ahead of Raft until Raft had restarted.
+#[test]
+fn a_follower_installs_a_snapshot_that_is_in_its_log_but_ahead_of_its_commit_index() {
+    let mut cluster = cluster(4);
+    fill(&mut cluster);
+    let (leader, id) = cluster.elect_with_follower();
+    let hide_commits = |cluster: &mut Cluster| {
+        for envelope in cluster.queue.iter_mut().filter(|envelope| envelope.to.0 == id) {
+            if let Body::Append { committed, .. } | Body::Heartbeat { committed, .. } =
+                &mut envelope.message.body
+            {
+                *committed = Index(0);
+            }
+        }
+    };
+    for value in 0..40 {
+        cluster.propose(leader, &[&[value; 1000]]);
+        watched_round(&mut cluster, hide_commits);
+    }
+    let known = cluster.status(id).committed;
+    assert!(cluster.replica(leader).engine().flushed() > known);
+
+    corrupt_table(&mut cluster, id, 1, |len| len - 9);
+    cluster.open(id).unwrap();
+    for _ in 0..400 {
+        watched_round(&mut cluster, hide_commits);
+    }
+    assert!(replaced(&cluster, id) == 1 && cluster.status(id).committed > known);
+    check_valid(&mut cluster, id, "after the installation");
 }
 
 /// No peer can supply a snapshot, so opening fails with an error that names the file.
