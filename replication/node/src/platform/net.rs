@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use socket2::{Domain, SockRef, Socket, Type};
 use strandline_disk::give_back_descriptors_after;
@@ -34,15 +35,32 @@ fn parse(address: &str) -> io::Result<SocketAddr> {
     address.parse().map_err(io::Error::other)
 }
 
+/// Binds `HOST:PORT`, and waits for about two seconds if it is in use.
+///
+/// A child that another thread is spawning shares all sockets until it calls `exec`. A port that
+/// this process has just closed can therefore stay taken for a moment.
+fn bind_when_free(address: &str) -> io::Result<std::net::TcpListener> {
+    const RETRIES_MAX: u32 = 200;
+    const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+    for _ in 0..RETRIES_MAX {
+        match std::net::TcpListener::bind(address) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse => super::thread::sleep(RETRY_PAUSE),
+            bound => return bound,
+        }
+    }
+    std::net::TcpListener::bind(address)
+}
+
 /// A bound TCP port, at which connections queue up.
 #[derive(Debug)]
 pub struct Port(Kind<std::net::TcpListener, Arc<dyn Listener>>);
 
 impl Port {
-    /// Binds `HOST:PORT`.
+    /// Binds `HOST:PORT`. If the port is in use, this waits for about two seconds before it fails.
     pub fn bind(address: &str) -> io::Result<Port> {
         Ok(Port(match installed() {
-            None => Real(std::net::TcpListener::bind(address)?),
+            None => Real(bind_when_free(address)?),
             Some(simulation) => Simulated(simulation.listen(parse(address)?)?),
         }))
     }
@@ -385,5 +403,34 @@ impl UdpReceiver {
             },
             Simulated(socket) => into.write(&poll_fn(|context| socket.poll_receive(context)).await),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression test: a closed node could not be reopened while its process was spawning a child.
+    #[test]
+    fn a_port_that_a_child_holds_for_a_moment_can_be_bound_again() {
+        let port = Port::bind("127.0.0.1:0").unwrap();
+        let address = port.local_addr().unwrap().to_string();
+        let inherited = port.try_clone().unwrap();
+        drop(port);
+
+        let child = std::thread::spawn(move || {
+            std::thread::sleep(Duration::from_millis(50));
+            drop(inherited);
+        });
+        Port::bind(&address).unwrap();
+        child.join().unwrap();
+    }
+
+    #[test]
+    fn a_port_that_stays_in_use_is_refused() {
+        let port = Port::bind("127.0.0.1:0").unwrap();
+
+        let error = Port::bind(&port.local_addr().unwrap().to_string()).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::AddrInUse);
     }
 }
