@@ -9,7 +9,7 @@
 //! 2. If the caller has asked for it, trim the log and move to the smallest segments.
 //! 3. Save the watermark, and write a marker and a closing footer. Each of the three proves to
 //!    recovery that the last group was durable, so that damage to it is not taken for a torn write.
-//! 4. Wait until no thread writes to the directory, and release its lock.
+//! 4. Stop the background jobs, wait until no thread writes to the directory, and release its lock.
 
 use strandline_disk::{DurableWrite, io_error};
 
@@ -221,12 +221,17 @@ impl Shared {
             state.failure_before_close = Some(reason.clone());
         }
         state.core.close();
-        state.worker.detach();
-        state.watermark.detach();
-        state.committer = None;
+        let jobs = [state.worker.detach(), state.watermark.detach(), state.committer.take()];
         let waiters = state.waiters.take_all();
         drop(state);
         waiters.wake(WakeReason::Retry);
+
+        // A running slice would keep the files open after the owner has dropped its last handle,
+        // and Windows cannot remove the directory then.
+        for job in jobs.into_iter().flatten() {
+            job.stop();
+        }
+
         // Wait for threads that create or replace files before releasing the directory.
         self.preallocator.wait_until_idle();
         drop(self.lock_layout());
@@ -242,6 +247,7 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use std::path::Path;
+    use std::sync::Arc;
 
     use crate::{Options, Wal};
     use strandline_disk::SimulatedDisk;
@@ -270,5 +276,29 @@ mod tests {
         disk.kill();
         let (_, recovery) = Wal::open(disk, Path::new("/log"), Options::default()).unwrap();
         assert!(recovery.closed, "{recovery:?}");
+    }
+
+    /// Regression test: the files stayed open for a moment after the last handle was dropped.
+    #[test]
+    fn no_background_job_holds_a_closed_log() {
+        let disk = SimulatedDisk::new(1);
+        let (wal, _) = Wal::open(disk, Path::new("/log"), Options::default()).unwrap();
+        let owner = std::thread::current().id();
+        let (entered, is_entered) = std::sync::mpsc::channel();
+        wal.set_hook(Box::new(move |_| {
+            if std::thread::current().id() != owner {
+                let _ = entered.send(());
+                // This keeps the slice running while the log is closed.
+                std::thread::sleep(std::time::Duration::from_millis(200));
+            }
+        }));
+        let lsn = wal.append(b"last").unwrap();
+        drop(wal.shared.commit_in_background(lsn).unwrap());
+        is_entered.recv().unwrap();
+
+        let log = Arc::downgrade(&wal.shared);
+        wal.close().unwrap();
+        drop(wal);
+        assert_eq!(log.strong_count(), 0);
     }
 }

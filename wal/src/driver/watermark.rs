@@ -34,9 +34,9 @@ impl WatermarkSaver {
         Self { saved, job: None, is_scheduled: false }
     }
 
-    /// Cancels the job of a closed log.
-    pub(super) fn detach(&mut self) {
-        self.job = None;
+    /// Takes the job of a closed log, so that the caller can stop it.
+    pub(super) fn detach(&mut self) -> Option<Job> {
+        self.job.take()
     }
 }
 

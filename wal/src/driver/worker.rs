@@ -46,9 +46,9 @@ impl WorkerLink {
         self.job.is_some()
     }
 
-    /// Cancels the worker of a closed log.
-    pub(super) fn detach(&mut self) {
-        self.job = None;
+    /// Takes the worker of a closed log, so that the caller can stop it.
+    pub(super) fn detach(&mut self) -> Option<Job> {
+        self.job.take()
     }
 }
 
