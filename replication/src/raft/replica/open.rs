@@ -6,8 +6,9 @@
 //! 3. If the WAL may have lost entries, save that in the hard state. Only then cut off the tail.
 //! 4. If the WAL or the hard state is too corrupt to open, and the options allow it, rename the
 //!    directory and start again with an empty one.
-//! 5. Open the engine. If its tables are corrupt, mark the state to be replaced by a snapshot.
-//! 6. Load the unflushed entries, compare the log with the other files, and start Raft.
+//! 5. If the WAL does not reach the commit point, save that it has lost entries.
+//! 6. Open the engine. If its tables are corrupt, mark the state to be replaced by a snapshot.
+//! 7. Load the unflushed entries, compare the log with the other files, and start Raft.
 //!
 //! # Outdated files
 //!
@@ -23,7 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_disk::{Disk, admin_program, canary, rename_durably};
-use strandline_engine::{Commit, Engine, GroupId, Index, StateMachine};
+use strandline_engine::{Commit, Engine, Entry, GroupId, Index, StateMachine};
 use strandline_wal::{Recovery, Tail, Wal};
 
 use crate::disk_task::DiskTasks;
@@ -90,7 +91,7 @@ pub(super) fn open_core(
         Ok((log, history, hard))
     };
     let mut repairs = Repairs::default();
-    let (log, history, hard) = match open_files(&mut repairs) {
+    let (log, history, mut hard) = match open_files(&mut repairs) {
         Err(error) if options.replaces_unusable && is_unusable(&error) => {
             let path = set_aside(&**disk, dir, options.db.group)?;
             repairs.set_aside = Some(SetAside { path, reason: error.to_string() });
@@ -98,6 +99,17 @@ pub(super) fn open_core(
         }
         opened => opened?,
     };
+
+    // A WAL that does not continue the tables is taken for the remains of a snapshot installation,
+    // and is emptied below. That would hide an older copy, so its loss is saved first.
+    let mut is_log_outdated = false;
+    if let Some(hard) = &mut hard
+        && history.recorded().is_some_and(|point| ends_before(wal_end(&log.0), point))
+        && !canary!("raft/outdated-log-discarded")
+    {
+        hard.save(hard.get().without_log())?;
+        is_log_outdated = true;
+    }
 
     let db = Engine::open_on(log, disk.clone(), dir, options.db.clone(), Box::new(machine))?;
     let mut hard = match hard {
@@ -118,7 +130,11 @@ pub(super) fn open_core(
     if last_term(&log) > hard.get().term && !skips_terms {
         hard = replace_outdated(&**disk, hard, last_term(&log), &options, &mut repairs)?;
     }
-    if history.recorded().is_some_and(|point| ends_before(&log, point)) {
+
+    // An emptied log ends at the tables, which can be before the commit point too.
+    let end = ((!log.has_holes()).then(|| last_term(&log)), log.last());
+    is_log_outdated |= history.recorded().is_some_and(|point| ends_before(end, point));
+    if is_log_outdated {
         hard.save(hard.get().without_log())?;
         repairs.outdated.push(options.db.group.log_dir(dir));
     }
@@ -143,14 +159,20 @@ fn last_term(log: &Log) -> Term {
     Term(log.term(log.last()).filter(|_| log.last() > 0).unwrap_or(0))
 }
 
-/// Whether `log` is less up to date than one that ends at `point` (Raft paper, section 5.4.1). An
-/// older copy can also be longer, if its last entries were replaced later.
-fn ends_before(log: &Log, point: CommitPoint) -> bool {
-    let is_before = if log.has_holes() {
-        log.last() < point.index
-    } else {
-        (last_term(log), log.last()) < (point.term, point.index)
-    };
+/// The term and the index of the WAL's last entry. The term is unknown if that entry cannot be read.
+fn wal_end(wal: &Wal) -> (Option<Term>, u64) {
+    let last = wal.last();
+    // The first failure may be transient.
+    let payload = wal.read(last).or_else(|_| wal.read(last)).ok().flatten();
+    let entry = payload.as_ref().and_then(|payload| Entry::decode(Index(last.0), payload).ok());
+    (entry.map(|entry| Term(entry.header.term)), last.0)
+}
+
+/// Whether a log that ends with this term and index is less up to date than one that ends at
+/// `point` (Raft paper, section 5.4.1). An older copy can also be longer, if its last entries were
+/// replaced later.
+fn ends_before((term, last): (Option<Term>, u64), point: CommitPoint) -> bool {
+    let is_before = (term.unwrap_or(point.term), last) < (point.term, point.index);
     is_before && !canary!("raft/commit-point-not-compared")
 }
 

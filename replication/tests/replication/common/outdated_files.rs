@@ -1,10 +1,12 @@
 //! Scenarios in which a file is replaced by an older copy. The tests in `recovery` share them with
 //! `canaries.rs`.
 
-use strandline_disk::replace_file;
-use strandline_replication::{Error, Event, ReplicaId};
+use std::path::{Path, PathBuf};
 
-use super::{Cluster, group_file};
+use strandline_disk::replace_file;
+use strandline_replication::{COMMIT_POINT_FILE, Error, Event, ReplicaId, stored_commit_point};
+
+use super::{Cluster, DIR, corrupt_state, group_file, remove_files};
 
 /// A replica votes, and its file from before that vote is put back. No entry of the new term has
 /// reached its log, so only the watermark shows that it could now vote twice.
@@ -29,4 +31,51 @@ pub fn forget_a_vote(seed: u64) {
     for _ in 0..2 {
         assert!(matches!(cluster.open(voter), Err(Error::Outdated { .. })));
     }
+}
+
+/// The whole log is put back, and the tables reach beyond both it and the commit point, which a
+/// power cut has taken back. With `is_longer`, the copy has uncommitted entries beyond that point.
+pub fn put_back_a_log_behind_the_tables(seed: u64, is_longer: bool) {
+    let mut cluster = corrupt_state::cluster(seed);
+    let victim = cluster.elect();
+    cluster.converge();
+    cluster.isolate(victim);
+    if is_longer {
+        for _ in 0..20 {
+            cluster.propose(victim, &[b"uncommitted"]);
+        }
+    }
+    cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != victim));
+    let old_last = cluster.status(victim).last;
+    let old_log = copy_files(&cluster, victim, "log");
+
+    cluster.heal();
+    corrupt_state::write(&mut cluster, 2);
+    cluster.converge();
+    cluster.rounds(5);
+    let group = cluster.nodes[&victim].options.db.group;
+    let point = stored_commit_point(&**cluster.disk(victim), Path::new(DIR), group);
+    assert_eq!(old_last.0 > point.unwrap().unwrap().index, is_longer);
+    let old_point = copy_files(&cluster, victim, COMMIT_POINT_FILE);
+
+    corrupt_state::fill(&mut cluster);
+    assert!(cluster.replica(victim).engine().flushed() > old_last);
+    cluster.crash(victim, false);
+    remove_files(cluster.disk(victim), "/log/");
+    for (path, bytes) in old_log.iter().chain(&old_point) {
+        replace_file(&**cluster.disk(victim), path, bytes).unwrap();
+    }
+
+    // The first opening empties the log, so the second one can know of the loss only if it is saved.
+    cluster.open(victim).unwrap();
+    cluster.reopen(victim, true);
+    assert!(cluster.replica(victim).hard_state().has_lost_log, "the loss goes unnoticed");
+    cluster.converge();
+}
+
+/// The content of the group's file `name`, or of the files in its directory of that name.
+fn copy_files(cluster: &Cluster, id: u64, name: &str) -> Vec<(PathBuf, Vec<u8>)> {
+    let disk = cluster.disk(id);
+    let files = disk.files().into_iter().filter(|file| file.path.starts_with(group_file(name)));
+    files.map(|file| (file.path.clone(), disk.visible_content(&file.path).unwrap())).collect()
 }

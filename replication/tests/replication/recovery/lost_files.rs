@@ -65,3 +65,10 @@ fn a_running_replica_restores_its_hard_state() {
 fn a_replica_that_has_forgotten_a_vote_does_not_open() {
     crate::common::outdated_files::forget_a_vote(65);
 }
+
+#[test]
+fn an_older_log_is_noticed_although_the_tables_cover_the_commit_point() {
+    for is_longer in [false, true] {
+        crate::common::outdated_files::put_back_a_log_behind_the_tables(66, is_longer);
+    }
+}
