@@ -13,6 +13,7 @@
 
 pub mod fork;
 mod security;
+mod socket;
 #[cfg(test)]
 mod tests;
 
@@ -20,7 +21,6 @@ use std::cell::Cell;
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, TcpListener};
 use std::os::windows::ffi::OsStrExt;
 use std::os::windows::fs::{FileExt, OpenOptionsExt};
 use std::os::windows::io::{AsRawHandle, FromRawHandle, OwnedHandle};
@@ -46,7 +46,7 @@ use windows_sys::Win32::System::Threading::CreateEventW;
 use windows_sys::core::BOOL;
 
 pub use self::security::other_account_with_access;
-pub(super) use std::net::TcpStream as Socket;
+pub(super) use self::socket::{Socket, socket_pair};
 
 use self::security::OwnerOnly;
 use super::Identity;
@@ -81,9 +81,6 @@ const HELD_WAIT: Duration = Duration::from_secs(10);
 const DENIED_WAIT: Duration = Duration::from_secs(2);
 /// The longest pause between two attempts.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
-
-/// How many connections of other programs [`socket_pair`] discards before it gives up.
-const STRANGERS_MAX: usize = 16;
 
 /// Converts the result of a system call that returns zero after a failure.
 fn check(result: BOOL) -> io::Result<()> {
@@ -353,19 +350,4 @@ pub fn descriptor_limits() -> (Option<u64>, Option<u64>) {
 /// Returns 0, because a handle does not show how many others are in use.
 pub(crate) fn descriptors_below(_: &File) -> usize {
     0
-}
-
-/// Returns two sockets that are connected to each other. An event loop can wait only for sockets.
-pub(super) fn socket_pair() -> io::Result<(Socket, Socket)> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let writer = Socket::connect(listener.local_addr()?)?;
-    writer.set_nodelay(true)?;
-
-    for _ in 0..=STRANGERS_MAX {
-        let (reader, peer) = listener.accept()?;
-        if peer == writer.local_addr()? {
-            return Ok((reader, writer));
-        }
-    }
-    Err(ErrorKind::ConnectionRefused.into())
 }
