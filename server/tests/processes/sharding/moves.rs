@@ -21,10 +21,30 @@ const TYPES: [(&str, &str); 6] = [
     ("xadd @ * field #", "xrange @ - +"),
 ];
 
-fn connect(nodes: &[Node]) -> ClusterConnection {
+/// A cluster client that opens new connections after an I/O error. The `redis` crate would keep a
+/// broken connection to a restarted node, and fail for ever if it asks there for the slots.
+struct Reconnecting {
+    client: ClusterClient,
+    connection: ClusterConnection,
+}
+
+impl Reconnecting {
+    fn query(&mut self, command: &redis::Cmd) -> Option<redis::Value> {
+        let reply = command.query(&mut self.connection);
+        if reply.as_ref().is_err_and(redis::RedisError::is_io_error)
+            && let Ok(connection) = self.client.get_connection()
+        {
+            self.connection = connection;
+        }
+        reply.inspect_err(|error| println!("the client gets: {error}")).ok()
+    }
+}
+
+fn connect(nodes: &[Node]) -> Reconnecting {
     let urls = nodes.iter().map(|node| format!("redis://127.0.0.1:{}", node.port));
     let builder = ClusterClient::builder(urls).min_retry_wait(10).max_retry_wait(100);
-    builder.build().unwrap().get_connection().unwrap()
+    let client = builder.build().unwrap();
+    Reconnecting { connection: client.get_connection().unwrap(), client }
 }
 
 fn command(template: &str, tag: &str, number: usize) -> redis::Cmd {
@@ -39,7 +59,7 @@ fn command(template: &str, tag: &str, number: usize) -> redis::Cmd {
 
 /// Runs `action` while a cluster client writes every data type to keys that start with `tag`, and
 /// then checks that every acknowledged write can be read. Returns their number.
-fn under_load(mut client: ClusterConnection, tag: &str, action: impl FnOnce()) -> usize {
+fn under_load(mut client: Reconnecting, tag: &str, action: impl FnOnce()) -> usize {
     /// Stops the writer even if the action panics.
     struct Stop<'a>(&'a AtomicBool);
     impl Drop for Stop<'_> {
@@ -53,7 +73,7 @@ fn under_load(mut client: ClusterConnection, tag: &str, action: impl FnOnce()) -
             let numbers = (0..).take_while(|_| !is_stopped.load(Ordering::Relaxed));
             let write = |number: &usize| {
                 std::thread::sleep(Duration::from_millis(2));
-                command(TYPES[number % TYPES.len()].0, tag, *number).exec(&mut client).is_ok()
+                client.query(&command(TYPES[number % TYPES.len()].0, tag, *number)).is_some()
             };
             numbers.filter(write).collect()
         });
@@ -64,7 +84,7 @@ fn under_load(mut client: ClusterConnection, tag: &str, action: impl FnOnce()) -
     });
     for number in &acknowledged {
         let read = command(TYPES[number % TYPES.len()].1, tag, *number);
-        let ask = || read.query::<redis::Value>(&mut client).ok().map(|it| format!("{it:?}"));
+        let ask = || client.query(&read).map(|it| format!("{it:?}"));
         assert_has(await_answer("a read", ask, |_| true), &format!("<{number}>"));
     }
     assert!(!acknowledged.is_empty());
