@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use strandline_disk::replace_file;
+use strandline_disk::simulated::Fault;
 use strandline_replication::{COMMIT_POINT_FILE, Error, Event, ReplicaId, stored_commit_point};
 
 use super::{Cluster, DIR, corrupt_state, group_file, remove_files};
@@ -66,10 +67,24 @@ pub fn put_back_a_log_behind_the_tables(seed: u64, is_longer: bool) {
         replace_file(&**cluster.disk(victim), path, bytes).unwrap();
     }
 
-    // The first opening empties the log, so the second one can know of the loss only if it is saved.
-    cluster.open(victim).unwrap();
-    cluster.reopen(victim, true);
-    assert!(cluster.replica(victim).hard_state().has_lost_log, "the loss goes unnoticed");
+    // Opening empties the log, so a later opening can know of the loss only if it was saved first.
+    // Cut the power at each disk operation in turn, until an opening completes.
+    let outdated = cluster.disk(victim).clone();
+    for at in 1.. {
+        let disk = outdated.fork(at);
+        disk.fail_at(disk.operations() + at, Fault::PowerCut);
+        cluster.node(victim).replica = None;
+        cluster.node(victim).disk = disk.clone();
+        let is_cut = cluster.open(victim).is_err();
+        disk.clear_faults();
+
+        cluster.reopen(victim, true);
+        let state = cluster.replica(victim).hard_state();
+        assert!(state.has_lost_log, "the loss goes unnoticed after a cut at operation {at}");
+        if !is_cut {
+            break;
+        }
+    }
     cluster.converge();
 }
 
