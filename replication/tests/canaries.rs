@@ -450,6 +450,7 @@ const CANARIES: &[(&str, u64, Checker)] = &[
     ("group/limping-voter-sets-pace", 1, |_| common::throttling::outrun_a_limping_voter()),
     ("raft/limping-peer-holds-writers", 1, common::transfers::outrun_a_limping_peer),
     ("raft/forgotten-vote-unnoticed", 1, common::outdated_files::forget_a_vote),
+    ("raft/forgotten-term-repeated", 1, common::outdated_files::forget_a_term),
     ("raft/outdated-log-discarded", 1, outdated_log),
     ("raft/leads-in-unsaved-term", 1, slow_disks::elect_a_sole_voter),
     ("raft/pre-vote-counted-as-vote", 1, slow_disks::mix_a_late_vote_with_a_pre_vote),
@@ -507,7 +508,7 @@ fn every_canary_is_caught_within_its_budget() {
     let _ = std::panic::take_hook();
 
     // Without a canary all of them pass. The other test program shows that for the scripts.
-    let checkers: [Checker; 22] = [
+    let checkers: [Checker; 23] = [
         random,
         joint,
         snapshot,
@@ -523,6 +524,7 @@ fn every_canary_is_caught_within_its_budget() {
         common::transfers::outrun_a_transfer,
         common::transfers::outrun_a_limping_peer,
         common::outdated_files::forget_a_vote,
+        common::outdated_files::forget_a_term,
         outdated_log,
         joining::two_nodes_with_data_found_no_cluster,
         joining::init_spares_a_node_with_data,

@@ -42,6 +42,11 @@ use crate::{Error, Membership, Options, Result, Term};
 /// operator.
 const ASIDE_MAX: u32 = 3;
 
+/// The only replica of a group skips this many terms if its hard state is outdated. The evidence
+/// gives only a lower bound of its last term, and users rely on terms as fencing tokens. The gap is
+/// far smaller than the one that shows other replicas that a group was rebuilt.
+const OUTDATED_TERM_GAP: u64 = 10_000;
+
 /// An unusable directory that was replaced by an empty one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SetAside {
@@ -221,7 +226,7 @@ fn refuse_holes(dir: &Path, log: &Log, options: &Options) -> Result<()> {
 /// Nothing shows how often the replica has voted since, so it must never vote under its id again.
 /// The directory gets a new id, which makes it dormant, as if its disk were new. It keeps its log
 /// and its tables, so it copies no data, and its history is still compared with the leader's. The
-/// only replica of a group has voted for nobody else, and merely needs its term back.
+/// only replica of a group has voted for nobody else, and merely must not repeat a term.
 fn replace_outdated(
     disk: &dyn Disk,
     outdated: HardStateFile,
@@ -233,7 +238,8 @@ fn replace_outdated(
     let old = outdated.get();
     let term = reached.max(old.term);
     let state = if options.is_only_replica {
-        HardState { term, vote: old.id, open_count: old.open_count + 1, ..old }
+        let gap = if canary!("raft/forgotten-term-repeated") { 0 } else { OUTDATED_TERM_GAP };
+        HardState { term: Term(term.0 + gap), vote: old.id, open_count: old.open_count + 1, ..old }
     } else if options.replaces_unusable && !options.is_needed_for_majority {
         HardState { term, ..first_state(options, old.directory.0) }
     } else {

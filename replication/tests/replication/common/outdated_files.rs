@@ -34,6 +34,37 @@ pub fn forget_a_vote(seed: u64) {
     }
 }
 
+/// The only replica leads in a term of which a power cut leaves no entry. Its hard state is then put
+/// back together with the watermark, so the log shows that it is outdated, but not by how much.
+pub fn forget_a_term(seed: u64) {
+    let mut cluster = Cluster::of(&[1], seed, |options| options.is_only_replica = true);
+    let mut old = copy_files(&cluster, 1, "hard-state");
+    old.extend(copy_files(&cluster, 1, "hard-state.watermark"));
+    cluster.reopen(1, true);
+    cluster.elect();
+    cluster.converge();
+    let logged = cluster.status(1).last_term;
+
+    // The next term's first entry hangs. A power cut may keep it, so the log is put back too.
+    cluster.crash(1, true);
+    old.extend(["log", COMMIT_POINT_FILE].iter().flat_map(|name| copy_files(&cluster, 1, name)));
+    cluster.open(1).unwrap();
+    cluster.hangs = 1;
+    cluster.until("it leads again", |cluster| cluster.leader().is_some());
+    let forgotten = cluster.status(1).term;
+    assert!(forgotten > logged);
+
+    cluster.crash(1, true);
+    cluster.hangs = 0;
+    remove_files(cluster.disk(1), "/log/");
+    for (path, bytes) in &old {
+        replace_file(&**cluster.disk(1), path, bytes).unwrap();
+    }
+    cluster.open(1).unwrap();
+    cluster.elect();
+    assert!(cluster.status(1).term > forgotten, "term {forgotten} is repeated");
+}
+
 /// The whole log is put back, and the tables reach beyond both it and the commit point, which a
 /// power cut has taken back. With `is_longer`, the copy has uncommitted entries beyond that point.
 pub fn put_back_a_log_behind_the_tables(seed: u64, is_longer: bool) {

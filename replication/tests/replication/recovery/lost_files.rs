@@ -72,3 +72,8 @@ fn an_older_log_is_noticed_although_the_tables_cover_the_commit_point() {
         crate::common::outdated_files::put_back_a_log_behind_the_tables(66, is_longer);
     }
 }
+
+#[test]
+fn the_only_replica_repeats_no_term_that_it_has_forgotten() {
+    crate::common::outdated_files::forget_a_term(67);
+}
