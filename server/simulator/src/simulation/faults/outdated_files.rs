@@ -111,11 +111,15 @@ pub(crate) impl Simulation {
                 |path: &Path| path.to_string_lossy().starts_with(&*prefix.to_string_lossy());
             vec![changed.iter().filter(|(path, _)| has_prefix(path)).cloned().collect()]
         };
-        if then.term < status.last_term && !status.is_log_corrupt {
+
+        // An entry that is still being written is no evidence, because the kill can lose it.
+        let point = commit_point(&node.disk);
+        let is_durable = status.durable == status.last
+            || point.is_some_and(|point| then.term < point.term && point.index <= status.durable.0);
+        if then.term < status.last_term && is_durable && !status.is_log_corrupt {
             let hard_state = GroupId::FIRST.dir(Path::new(DIR)).join("hard-state");
             kinds.insert("the hard state".into(), with_prefix(&hard_state));
         }
-        let point = commit_point(&node.disk);
         if point.is_some_and(|point| (then.last_term, then.last.0) < (point.term, point.index)) {
             kinds.insert("the log".into(), with_prefix(&log_dir));
         }
