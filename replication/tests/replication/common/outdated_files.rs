@@ -5,7 +5,9 @@ use std::path::{Path, PathBuf};
 
 use strandline_disk::replace_file;
 use strandline_disk::simulated::Fault;
-use strandline_replication::{COMMIT_POINT_FILE, Error, Event, ReplicaId, stored_commit_point};
+use strandline_replication::{
+    COMMIT_POINT_FILE, Error, Event, HardState, ReplicaId, stored_commit_point,
+};
 
 use super::{Cluster, DIR, corrupt_state, group_file, remove_files};
 
@@ -60,7 +62,9 @@ pub fn forget_a_term(seed: u64) {
     for (path, bytes) in &old {
         replace_file(&**cluster.disk(1), path, bytes).unwrap();
     }
-    cluster.open(1).unwrap();
+    cut_each_operation_of_opening(&mut cluster, 1, |state, at| {
+        assert!(state.term >= forgotten, "the term goes back after a cut at operation {at}");
+    });
     cluster.elect();
     assert!(cluster.status(1).term > forgotten, "term {forgotten} is repeated");
 }
@@ -99,24 +103,30 @@ pub fn put_back_a_log_behind_the_tables(seed: u64, is_longer: bool) {
     }
 
     // Opening empties the log, so a later opening can know of the loss only if it was saved first.
-    // Cut the power at each disk operation in turn, until an opening completes.
-    let outdated = cluster.disk(victim).clone();
+    cut_each_operation_of_opening(&mut cluster, victim, |state, at| {
+        assert!(state.has_lost_log, "the loss goes unnoticed after a cut at operation {at}");
+    });
+    cluster.converge();
+}
+
+/// Cuts the power at each disk operation of an opening in turn, until one completes. `check` gets
+/// the hard state after the next opening, and the number of the operation.
+fn cut_each_operation_of_opening(cluster: &mut Cluster, id: u64, check: impl Fn(HardState, u64)) {
+    let original = cluster.disk(id).clone();
     for at in 1.. {
-        let disk = outdated.fork(at);
+        let disk = original.fork(at);
         disk.fail_at(disk.operations() + at, Fault::PowerCut);
-        cluster.node(victim).replica = None;
-        cluster.node(victim).disk = disk.clone();
-        let is_cut = cluster.open(victim).is_err();
+        cluster.node(id).replica = None;
+        cluster.node(id).disk = disk.clone();
+        let is_cut = cluster.open(id).is_err();
         disk.clear_faults();
 
-        cluster.reopen(victim, true);
-        let state = cluster.replica(victim).hard_state();
-        assert!(state.has_lost_log, "the loss goes unnoticed after a cut at operation {at}");
+        cluster.reopen(id, true);
+        check(cluster.replica(id).hard_state(), at);
         if !is_cut {
             break;
         }
     }
-    cluster.converge();
 }
 
 /// The content of the group's file `name`, or of the files in its directory of that name.
