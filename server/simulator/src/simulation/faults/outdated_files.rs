@@ -18,15 +18,17 @@ use std::sync::Arc;
 use easy_ext::ext;
 use strandline_disk::simulated::Fault;
 use strandline_disk::{SimulatedDisk, replace_file};
+use strandline_engine::Entry;
 use strandline_replication::group::GroupId;
 use strandline_replication::{
-    CommitPoint, HardState, RecoveryStatus, ReplicaId, Status, stored_commit_point,
+    CommitPoint, HardState, RecoveryStatus, ReplicaId, Status, Term, stored_commit_point,
 };
 use strandline_simulation::driver::node::DIR;
 use strandline_simulation::world::swarm::FaultClass::{
     LostWrites, Membership, MisdirectedWrites, OutdatedFiles, Rot, StateRot,
 };
 use strandline_simulation::world::violation::{CheckResult, ensure};
+use strandline_wal::{Lsn, Wal};
 
 use crate::simulation::Simulation;
 use crate::simulation::faults::nemesis::Nemesis;
@@ -113,13 +115,11 @@ pub(crate) impl Simulation {
         };
 
         // An entry that is still being written is no evidence, because the kill can lose it.
-        let point = commit_point(&node.disk);
-        let is_durable = status.durable == status.last
-            || point.is_some_and(|point| then.term < point.term && point.index <= status.durable.0);
-        if then.term < status.last_term && is_durable && !status.is_log_corrupt {
+        if then.term < durable_term(log, &status) && !status.is_log_corrupt {
             let hard_state = GroupId::FIRST.dir(Path::new(DIR)).join("hard-state");
             kinds.insert("the hard state".into(), with_prefix(&hard_state));
         }
+        let point = commit_point(&node.disk);
         if point.is_some_and(|point| (then.last_term, then.last.0) < (point.term, point.index)) {
             kinds.insert("the log".into(), with_prefix(&log_dir));
         }
@@ -189,6 +189,16 @@ pub(crate) impl Simulation {
 
 fn commit_point(disk: &SimulatedDisk) -> Option<CommitPoint> {
     stored_commit_point(disk, Path::new(DIR), GroupId::FIRST).ok()?
+}
+
+/// Returns the term of the last durable entry, or 0 if it is unknown.
+fn durable_term(log: &Wal, status: &Status) -> Term {
+    if status.durable == status.last {
+        return status.last_term;
+    }
+
+    let Ok(Some(record)) = log.read(Lsn(status.durable.0)) else { return Term(0) };
+    Entry::decode(status.durable, &record).map_or(Term(0), |entry| Term(entry.header.term))
 }
 
 /// Returns the files that differ between two disks, each with its content on the older one.
