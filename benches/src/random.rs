@@ -1,7 +1,7 @@
 //! Seeded random numbers for keys, values and the order of turns.
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 /// A fast, seeded generator.
 #[derive(Clone, Debug)]

@@ -4,7 +4,7 @@
 //! report has to reproduce the failure later. It is not suitable for secrets.
 
 use rand_xoshiro::SplitMix64;
-use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
 /// A random number generator whose sequence depends only on its seed.
 ///

@@ -344,7 +344,7 @@ fn row_key(table: &str, key: &Key) -> Result<Vec<u8>> {
 }
 
 fn encode(value: &impl serde::Serialize) -> Result<Vec<u8>> {
-    postcard::to_stdvec(value).map_err(failed)
+    postcard::to_vec(value).map_err(failed)
 }
 
 fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T> {

@@ -405,7 +405,7 @@ where
     {
         let (mut ids, mut payloads) = (Vec::new(), Vec::new());
         for entry in entries {
-            let payload = postcard::to_stdvec(&entry);
+            let payload = postcard::to_vec(&entry);
             let payload =
                 payload.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?;
             payloads.push(Arc::from(payload));

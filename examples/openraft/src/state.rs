@@ -65,7 +65,7 @@ impl<N: NodeId> State<N> {
 
     /// Writes the state file durably. After an error, the file has its old or its new contents.
     pub(crate) fn write(&self, disk: &dyn Disk, dir: &Path) -> Result<()> {
-        let payload = postcard::to_stdvec(self).expect("plain values can be encoded");
+        let payload = postcard::to_vec(self).expect("plain values can be encoded");
         let mut bytes = record::encode_header(KIND, &payload).to_vec();
         bytes.extend_from_slice(&payload);
         replace_file(disk, &path(dir), &bytes)

@@ -254,7 +254,7 @@ mod tests {
         };
         let report = NodeReport { directory, map_version: 9, replicas: vec![survivor] };
 
-        let encoded = [postcard::to_stdvec(&report).unwrap()];
+        let encoded = [postcard::to_vec(&report).unwrap()];
         golden::assert_matches(golden::PEER_PROTOCOL, "recovery-report.txt", &encoded);
     }
 }

@@ -162,6 +162,6 @@ mod tests {
     #[test]
     fn a_change_has_a_fixed_encoding() {
         let change = Change { opcode: 7, arguments: vec!["a".into()] };
-        assert_eq!(postcard::to_stdvec(&change).unwrap(), b"\x07\x01\x01a");
+        assert_eq!(postcard::to_vec(&change).unwrap(), b"\x07\x01\x01a");
     }
 }

@@ -83,7 +83,7 @@ fn of_node(core: &Core) -> Vec<Limit> {
 
 fn of_map(map: &ClusterMap) -> Vec<Limit> {
     // The users have limits of their own.
-    let len = postcard::to_stdvec(map).map_or(0, |bytes| bytes.len() - map.users.len());
+    let len = postcard::to_vec(map).map_or(0, |bytes| bytes.len() - map.users.len());
     let mut all = vec![
         Limit::shared("cluster-map-bytes", len, LAYOUT_LEN_MAX),
         Limit::shared("nodes", map.nodes.len(), NODES_MAX),

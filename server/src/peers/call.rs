@@ -37,7 +37,7 @@ macro_rules! requests {
 pub(crate) use requests;
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("a message is plain data")
+    postcard::to_vec(value).expect("a message is plain data")
 }
 
 /// A malformed response says nothing about what `peer` has done.

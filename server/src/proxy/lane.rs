@@ -189,7 +189,7 @@ impl ProxyLane {
     /// Queues a request.
     pub(super) fn push(&mut self, request: &[u8], stamp: Option<Stamp>) {
         if let Some(stamp) = stamp {
-            let bytes = postcard::to_stdvec(&stamp).expect("a stamp is plain data");
+            let bytes = postcard::to_vec(&stamp).expect("a stamp is plain data");
             self.output.extend(encode([STAMP, &bytes]));
             // From now on, the other end takes every refusal for a reason to end.
             self.is_spent |= stamp.is_repeated;

@@ -94,7 +94,7 @@ impl<T: Serialize + ?Sized> Serialize for Traced<'_, T> {
         match self.1.findings.decoy_for(self.1.path) {
             None if name_of::<T>().starts_with("[u8; ") => {
                 // `postcard` encodes a `u8` as itself, and an array without its length.
-                let bytes = postcard::to_stdvec(self.0).map_err(S::Error::custom)?;
+                let bytes = postcard::to_vec(self.0).map_err(S::Error::custom)?;
                 pack(&bytes, inner)
             }
             None => self.0.serialize(Tracer::new(inner, self.1)),

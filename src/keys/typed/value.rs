@@ -256,8 +256,8 @@ fn read_back<V: Serialize + DeserializeOwned>(
     let again = trace(&read, 0, &Findings::default())?;
 
     // `postcard` cannot encode a flattened struct, for which the first comparison must do.
-    let before = postcard::to_stdvec(value).unwrap_or_default();
-    let after = postcard::to_stdvec(&read).unwrap_or_default();
+    let before = postcard::to_vec(value).unwrap_or_default();
+    let after = postcard::to_vec(&read).unwrap_or_default();
     if !has_same_bytes(bytes, &again) || !has_same_bytes(&before, &after) {
         return Err(unstorable(MISREAD));
     }

@@ -192,7 +192,7 @@ impl Connection {
     }
 
     async fn send(&mut self, message: impl Serialize) -> io::Result<()> {
-        let bytes = postcard::to_stdvec(&message).map_err(io::Error::other)?;
+        let bytes = postcard::to_vec(&message).map_err(io::Error::other)?;
         self.0.write_u32_le(bytes.len().try_into().map_err(io::Error::other)?).await?;
         self.0.write_all(&bytes).await?;
         self.0.flush().await

@@ -51,7 +51,7 @@ impl RaftSnapshotBuilder<Types> for StateMachine {
         let mut state = self.lock();
         // Keep the old snapshot out of the new one.
         state.snapshot = None;
-        let bytes = postcard::to_stdvec(&*state).expect("plain values can be encoded");
+        let bytes = postcard::to_vec(&*state).expect("plain values can be encoded");
         state.snapshot = Some(bytes.clone());
         Ok(state.current(bytes))
     }

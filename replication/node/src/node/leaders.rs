@@ -33,7 +33,7 @@ pub(super) fn start(node: &Node) {
     node.spawn(run(node.downgrade(), reported.clone()));
 
     node.serve(service::LINKS, move |_, _| {
-        let encoded = postcard::to_stdvec(&*lock(&reported));
+        let encoded = postcard::to_vec(&*lock(&reported));
         std::future::ready(encoded.map_err(|error| error.to_string()))
     });
 }

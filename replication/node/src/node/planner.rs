@@ -79,7 +79,7 @@ pub(super) fn start(
         let groups = groups.values().filter_map(|group| report(group, &slot_bytes)).collect();
         let disk_bytes = disk::volume(&dir).map(|volume| volume.total);
         let silent_disks = Node::upgrade(&weak).map(|node| silent_disks(&node)).unwrap_or_default();
-        let encoded = postcard::to_stdvec(&Statistics {
+        let encoded = postcard::to_vec(&Statistics {
             zone: zone.clone(),
             disk_bytes,
             silent_disks,
@@ -237,6 +237,6 @@ mod tests {
             groups: vec![(2, Term(5), report)],
         };
         let expected = [1, b'a', 1, 9, 0, 1, 2, 5, 1, 3, 1, 4, 0xac, 2];
-        assert_eq!(postcard::to_stdvec(&statistics).unwrap(), expected);
+        assert_eq!(postcard::to_vec(&statistics).unwrap(), expected);
     }
 }

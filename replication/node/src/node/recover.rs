@@ -57,7 +57,7 @@ pub(super) async fn serve(node: Weak<Inner>) -> std::result::Result<Vec<u8>, Str
         map_version: node.map().map_or(0, |map| map.version),
         replicas: replicas.collect(),
     };
-    postcard::to_stdvec(&report).map_err(|error| error.to_string())
+    postcard::to_vec(&report).map_err(|error| error.to_string())
 }
 
 impl Node {

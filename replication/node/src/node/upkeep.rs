@@ -116,7 +116,7 @@ fn report_once(node: &Node, known: Option<&[Position]>) -> Option<Vec<Position>>
     let calls = &node.inner.network.calls;
     if known != Some(&positions) && calls.positions.may_report() {
         let run_id = calls.caller.run_id();
-        let body = postcard::to_stdvec(&(run_id, &positions)).expect("a vector can grow");
+        let body = postcard::to_vec(&(run_id, &positions)).expect("a vector can grow");
         for peer in map.nodes.keys().filter(|peer| **peer != node.id()) {
             node.notify(*peer, service::POSITIONS, body.clone());
         }

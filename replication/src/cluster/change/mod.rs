@@ -325,7 +325,7 @@ impl ClusterMap {
         next.acceptors = next.choose_acceptors(suspected);
         let room =
             if change.is_addition() { LAYOUT_LEN_MAX + next.users.len() } else { usize::MAX };
-        match postcard::to_stdvec(&next) {
+        match postcard::to_vec(&next) {
             Ok(bytes) if bytes.len() <= room.min(MAP_LEN_MAX) => Ok(Some(next)),
             _ => Err(MapError::TooLarge),
         }

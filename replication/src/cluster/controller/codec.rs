@@ -62,7 +62,8 @@ pub(in crate::cluster) enum DecodeError {
 }
 
 pub(in crate::cluster) fn encode(body: &impl Serialize) -> Vec<u8> {
-    let mut bytes = postcard::to_extend(body, vec![0; HEADER_LEN]).expect("a vector can grow");
+    let mut bytes = vec![0; HEADER_LEN];
+    postcard::to_extend(body, &mut bytes).expect("a vector can grow");
     let len = u32::try_from(bytes.len() - HEADER_LEN).expect("the map is bounded");
     bytes[4..6].copy_from_slice(&FORMAT.to_le_bytes());
     bytes[6..HEADER_LEN].copy_from_slice(&len.to_le_bytes());

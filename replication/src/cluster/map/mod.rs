@@ -369,7 +369,7 @@ impl ClusterMap {
 
     /// The CRC-32 of the encoded map, by which operators can compare the maps of two nodes.
     pub fn checksum(&self) -> u32 {
-        crc32fast::hash(&postcard::to_stdvec(self).expect("a vector can grow"))
+        crc32fast::hash(&postcard::to_vec(self).expect("a vector can grow"))
     }
 
     /// Whether a decoded map keeps the limits on which the code that uses it relies.

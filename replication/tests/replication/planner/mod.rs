@@ -247,7 +247,7 @@ fn a_cluster_stays_balanced_while_it_grows_to_fifty_nodes() {
         let moved = model.moved_share();
         let least = 1.0 / f64::from(size);
         let imbalance = model.imbalance();
-        let map_len = postcard::to_stdvec(&model.map).unwrap().len();
+        let map_len = postcard::to_vec(&model.map).unwrap().len();
         println!(
             "{size} nodes: {steps} steps, moved {moved:.4} (share {least:.4}), fullest/emptiest \
              {imbalance:.3}, map {map_len} bytes"

@@ -76,7 +76,7 @@ impl<'a> Notice<'a> {
             Self::Slots { sealed, open } => {
                 out.push(SLOTS);
                 push_varint(out, *sealed);
-                push_sized(out, &postcard::to_stdvec(open).expect("slots are plain data"));
+                push_sized(out, &postcard::to_vec(open).expect("slots are plain data"));
             }
             Self::Mark(token) => {
                 out.push(MARK);

@@ -373,7 +373,7 @@ impl Catalog {
         }
         for function in functions {
             let key = row_key(FUNCTION_ROW, function.name.to_ascii_lowercase().as_bytes());
-            let value = postcard::to_stdvec(function).expect("a function can always be encoded");
+            let value = postcard::to_vec(function).expect("a function can always be encoded");
             if self.rows.insert(key, value).is_some() {
                 return refuse(format!("ERR Function {} already exists", function.name));
             }

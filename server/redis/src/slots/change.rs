@@ -100,7 +100,7 @@ impl SlotChange {
     }
 
     pub(crate) fn encode_with(&self, rows: &[u8], time_ms: u64) -> Vec<u8> {
-        let change = postcard::to_stdvec(self).expect("a slot change can always be encoded");
+        let change = postcard::to_vec(self).expect("a slot change can always be encoded");
         request::internal(OPCODE, &[&change, rows], time_ms)
     }
 }
@@ -137,7 +137,7 @@ impl Answer {
     }
 
     pub(crate) fn encode(self) -> Vec<u8> {
-        postcard::to_stdvec(&self).expect("an answer can always be encoded")
+        postcard::to_vec(&self).expect("an answer can always be encoded")
     }
 }
 
@@ -167,7 +167,7 @@ mod tests {
             (SlotChange::Libraries, &[12]),
         ];
         for (change, bytes) in changes {
-            assert_eq!(postcard::to_stdvec(&change).unwrap(), bytes, "{change:?}");
+            assert_eq!(postcard::to_vec(&change).unwrap(), bytes, "{change:?}");
         }
 
         use Answer::{Busy, Cancelled, Done, Moved, Obsolete, Opened, Refused, Sealed, Taken};

@@ -67,7 +67,7 @@ impl Shard {
     /// Encodes the slots for the entry of a round that has changed them.
     pub(crate) fn encode_slots(&self) -> Vec<u8> {
         let fields = (&*self.ledger, self.clearing.as_deref());
-        postcard::to_stdvec(&fields).expect("the state can always be encoded")
+        postcard::to_vec(&fields).expect("the state can always be encoded")
     }
 
     /// Decodes the result of [`encode_slots`](Self::encode_slots), which follows this state, and
@@ -107,7 +107,7 @@ impl Shard {
     pub(crate) fn encode(&self, slots: &SharedSlots, out: &mut Vec<u8>) {
         let usage = slots.table();
         let fields = (self.ownership.group.0, &*self.ledger, self.clearing.as_deref(), &*usage);
-        out.extend(postcard::to_stdvec(&fields).expect("the state can always be encoded"));
+        out.extend(postcard::to_vec(&fields).expect("the state can always be encoded"));
     }
 
     /// Restores the state at the start of `bytes`, and returns it with the remaining bytes. The

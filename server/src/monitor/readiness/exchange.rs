@@ -133,11 +133,11 @@ mod tests {
     #[test]
     fn requests_and_answers_have_a_fixed_encoding() {
         let request = CheckReadiness { stranded: [(1, vec![2, 3])].into() };
-        assert_eq!(postcard::to_stdvec(&request).unwrap(), [1, 1, 2, 2, 3]);
+        assert_eq!(postcard::to_vec(&request).unwrap(), [1, 1, 2, 2, 3]);
 
         let replies = vec![Rescued { group: 1, ticket: 2, position: 0, index: 8, reply: vec![7] }];
         let answer = Answer { committed: [(1, 9)].into(), failing: Some([4].into()), replies };
         let expected = [1, 1, 9, 1, 1, 4, 1, 1, 2, 0, 8, 1, 7];
-        assert_eq!(postcard::to_stdvec(&answer).unwrap(), expected);
+        assert_eq!(postcard::to_vec(&answer).unwrap(), expected);
     }
 }
