@@ -223,8 +223,7 @@ fn retry<T, E: From<Error>>(
         // The lock is normally released before the wait for the disk, so that its next holder can
         // share this fsync. It is kept after a conflict, for the next attempt. An announced lock is
         // kept too, because the replicas may still reject the write.
-        kept = Some(key_lock)
-            .filter(|_| is_announced || matches!(appended, Appended::Conflict { .. }));
+        kept = (is_announced || matches!(appended, Appended::Conflict { .. })).then_some(key_lock);
         let proposed = waiting::now();
         match writer.finish(appended) {
             Err(Error::Conflict) => last = write,

@@ -253,12 +253,12 @@ impl RawWriter {
         buffer.extend(bytes);
         buffer.pad_to(BLOCK_LEN as usize);
 
-        // Reserve a range of the file. `fetch_update` returns the previous end, from which the
+        // Reserve a range of the file. `try_update` returns the previous end, from which the
         // start of that range follows.
         let len = buffer.len() as u64;
         let start_after = |end: u64| if end + len > self.target.len { 0 } else { end };
         let (Ok(end) | Err(end)) =
-            self.target.end.fetch_update(Relaxed, Relaxed, |end| Some(start_after(end) + len));
+            self.target.end.try_update(Relaxed, Relaxed, |end| Some(start_after(end) + len));
         self.write_at(start_after(end))
     }
 

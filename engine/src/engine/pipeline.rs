@@ -175,7 +175,7 @@ impl<M: Clone> Pipeline<M> {
         while queue.items.front().is_some_and(|item| item.index < index) {
             queue.items.pop_front();
         }
-        if queue.items.front()?.index == index { queue.items.pop_front() } else { None }
+        queue.items.pop_front_if(|item| item.index == index)
     }
 
     /// Removes the first item if it is early and prepared, and all entries before it are applied.

@@ -205,7 +205,7 @@ impl SharedBlocks {
         let limit = self.limit_of(quota);
         let grow = |pinned: usize| pinned.checked_add(bytes).filter(|total| *total <= limit);
         let pinned = &self.pinned[quota as usize];
-        pinned.fetch_update(Ordering::Relaxed, Ordering::Relaxed, grow).ok()?;
+        pinned.try_update(Ordering::Relaxed, Ordering::Relaxed, grow).ok()?;
         Some(Pinned(self.reserve(bytes), quota))
     }
 

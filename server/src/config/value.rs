@@ -103,7 +103,7 @@ impl Kind {
 pub fn split_address(address: &str) -> Option<(&str, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    Some((host, port.parse().ok()?)).filter(|_| !host.is_empty())
+    (!host.is_empty()).then_some((host, port.parse().ok()?))
 }
 
 /// Returns whether a host name or an IP address can contain this character.

@@ -47,7 +47,7 @@ impl Descriptor {
 
     /// Changes the number of watchers, unless `change` returns `None`. Returns whether it has.
     fn recount(&self, change: impl FnMut(usize) -> Option<usize>) -> bool {
-        self.watchers.fetch_update(Ordering::AcqRel, Ordering::Acquire, change).is_ok()
+        self.watchers.try_update(Ordering::AcqRel, Ordering::Acquire, change).is_ok()
     }
 }
 

@@ -147,7 +147,7 @@ async fn watch(monitor: &Arc<Monitor>) {
     let mut limits = Limits::default();
     let mut interval = tokio::time::interval(TICK);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    for tick in 0_u64.. {
+    for tick in 0..=u64::MAX {
         interval.tick().await;
         // A server can become a cluster node at any time.
         if let Some(node) = monitor.core.node()

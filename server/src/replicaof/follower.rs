@@ -10,7 +10,6 @@
 //! The thread reconnects after any failure, at first quickly and then once a second. A full sync is
 //! expensive, so a failed one is retried with a longer backoff.
 
-use std::convert::Infallible;
 use std::sync::MutexGuard;
 use std::time::Duration;
 
@@ -254,7 +253,7 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    fn follow(&self) -> Result<Infallible, Ended> {
+    fn follow(&self) -> Result<!, Ended> {
         let Attempt { core, store, replication, assignment } = *self;
         let config = core.config().clone();
         let mut upstream = Upstream::connect(&config, &assignment.target, &assignment.password)?;
@@ -332,7 +331,7 @@ impl Attempt<'_> {
         upstream: &mut Upstream,
         hello: &Hello,
         from: Index,
-    ) -> Result<Infallible, Ended> {
+    ) -> Result<!, Ended> {
         let Attempt { core, store, replication, assignment } = *self;
         let before = Index(from.0 - 1);
         let timeline = replication.history().at(before).map_or(0, |timeline| timeline.id);
@@ -365,7 +364,7 @@ impl Attempt<'_> {
         Err(ended)
     }
 
-    fn take_frames(&self, upstream: &mut Upstream) -> Result<Infallible, Ended> {
+    fn take_frames(&self, upstream: &mut Upstream) -> Result<!, Ended> {
         let mut acknowledged = Instant::now();
         let mut has_path = false;
         loop {
@@ -469,7 +468,7 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    fn full_sync(&self, upstream: &mut Upstream, last: Index) -> Result<Infallible, Ended> {
+    fn full_sync(&self, upstream: &mut Upstream, last: Index) -> Result<!, Ended> {
         // A failed save may have left the state file pointing to an earlier checkpoint. Rewrite the
         // file before that checkpoint is deleted.
         self.replication.settle()?;

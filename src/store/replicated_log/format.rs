@@ -128,6 +128,7 @@ pub(crate) fn is_request(kind: EntryKind) -> bool {
 }
 
 /// Returns the key of the row with the stored reply to a request. The keys sort by number.
+#[expect(clippy::big_endian_bytes, reason = "the keys sort by number")]
 pub(crate) fn reply_key(request: Request) -> Vec<u8> {
     [request.session, request.number].map(u64::to_be_bytes).concat()
 }

@@ -255,7 +255,7 @@ impl Waiters {
     /// Asks the threads in [`Wal::lead`](crate::Wal::lead) to return, and removes the parked ones.
     pub(crate) fn dismiss_leaders(&mut self) -> WakeList {
         self.dismissals += 1;
-        WakeList { waiters: self.leaders.drain(..).collect(), ..WakeList::default() }
+        WakeList { waiters: std::mem::take(&mut self.leaders), ..WakeList::default() }
     }
 
     /// Registers the calling thread as waiting for `lsn`. `group` is the first LSN of the group

@@ -105,7 +105,7 @@ impl Footer {
         bytes[48..52].copy_from_slice(&u32::from(self.is_closing).to_le_bytes());
         let (fields, index) = bytes.split_at_mut(FIELDS_LEN);
         for ((first, offset), place) in
-            self.index.iter().zip(index.chunks_exact_mut(INDEX_ENTRY_LEN))
+            self.index.iter().zip(index.as_chunks_mut::<INDEX_ENTRY_LEN>().0)
         {
             let distance =
                 u32::try_from(first.0 - self.first.0).expect("only indexable groups are listed");
@@ -139,11 +139,11 @@ impl Footer {
             return None;
         }
 
-        let place = |place: &[u8]| {
+        let place = |place: &[u8; INDEX_ENTRY_LEN]| {
             let lsn = Lsn(first.0 + u64::from(u32_at(place, 0)));
             (lsn, u64::from(u32_at(place, 4)) * BLOCK_LEN)
         };
-        let index: Vec<_> = index.chunks_exact(INDEX_ENTRY_LEN).map(place).collect();
+        let index: Vec<_> = index.as_chunks().0.iter().map(place).collect();
         let is_ascending = index.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1);
         let begins = index.first().is_none_or(|(_, offset)| *offset >= GROUPS_START);
         let ends = index.last().is_none_or(|(last, _)| *last < end);

@@ -13,7 +13,6 @@
 //! The payload itself stays contiguous, and shorter payloads have no table. See
 //! `docs/format/log.md`.
 
-use crate::format::frame::u32_at;
 use crate::format::record::DecodeError;
 
 /// The size of a part, in bytes. The last part may be shorter. At this size the cost of the table
@@ -66,7 +65,7 @@ pub(crate) fn corrupt<'a>(
     payload: &'a [u8],
     table: &'a [u8],
 ) -> impl Iterator<Item = DecodeError> + 'a {
-    let stored = table.chunks_exact(CRC_LEN).map(|bytes| u32_at(bytes, 0));
+    let stored = table.as_chunks::<CRC_LEN>().0.iter().copied().map(u32::from_le_bytes);
     let of = payload.len().div_ceil(PART_LEN);
     payload.chunks(PART_LEN).zip(stored).enumerate().filter_map(
         move |(number, (part, expected))| {

@@ -110,8 +110,7 @@ impl InFlightWrites {
 
     /// Removes the oldest write if it is durable.
     pub(super) fn pop_durable(&mut self) -> Option<WriteKind> {
-        self.writes.front().filter(|write| write.status == Status::Durable)?;
-        self.writes.pop_front().map(|write| write.kind)
+        self.writes.pop_front_if(|write| write.status == Status::Durable).map(|write| write.kind)
     }
 
     /// Empties the queue after a failure and returns the groups that contain records.

@@ -38,7 +38,7 @@ impl Records {
     pub(super) fn new(workload: &Workload) -> Records {
         let Workload { key_bytes, value_bytes, compressible_percent, .. } = *workload;
         let mut noise = crate::noise((PLACES + key_bytes + value_bytes) as u64);
-        for piece in noise.chunks_exact_mut(PIECE_BYTES) {
+        for piece in noise.as_chunks_mut::<PIECE_BYTES>().0 {
             piece[PIECE_BYTES - compressible_percent..].fill(0);
         }
         Records { key_bytes, value_bytes, noise }

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use ::heed::types::Bytes;
-use ::heed::{Database, Env, EnvOpenOptions};
+use ::heed::{CommitOrAbort, Database, Env, EnvOpenOptions};
 use anyhow::Result;
 
 use crate::workloads::writes::{Opener, Store, Writer};
@@ -24,15 +24,15 @@ fn open(dir: &Path) -> Result<Box<dyn Store>> {
     // SAFETY: the directory was created for this environment, and nothing else modifies its files
     // while they are mapped.
     let env = unsafe { options.open(dir) }?;
-    let mut transaction = env.write_txn()?;
-    let database = env.create_database(&mut transaction, None)?;
-    transaction.commit()?;
-    Ok(Box::new(Tree { env, database }))
+    let created = env.create_databases_and_commit(env.write_txn()?, |opener, transaction| {
+        opener.create_database(transaction, None).map(CommitOrAbort::<_, ()>::Commit)
+    })?;
+    Ok(Box::new(Tree { database: created.unwrap_commit(), env }))
 }
 
 struct Tree {
     env: Env,
-    database: Database<Bytes, Bytes>,
+    database: Database<'static, Bytes, Bytes>,
 }
 
 impl Store for Tree {

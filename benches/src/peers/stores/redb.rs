@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use ::redb::{Database, Durability, ReadableDatabase, TableDefinition};
+use ::redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 use anyhow::Result;
 
 use crate::workloads::embedded::{CACHE_SIZE, Change, MapOpener, OrderedMap, Visitor};

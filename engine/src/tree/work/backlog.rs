@@ -82,7 +82,7 @@ impl Gauges {
         // Each obsolete cell has a newer one above the last level, so there cannot be more of them
         // than cells in those levels. This cap keeps errors of the estimate from accumulating.
         let lower = |obsolete: u64| Some(obsolete.saturating_sub(cells).min(newer_cells(version)));
-        let _ = self.obsolete_cells.fetch_update(Ordering::Relaxed, Ordering::Relaxed, lower);
+        let _ = self.obsolete_cells.try_update(Ordering::Relaxed, Ordering::Relaxed, lower);
     }
 
     pub(super) fn note_progress(&self, running: &[Arc<Compaction>]) {

@@ -79,12 +79,8 @@ pub(super) fn start(
         let groups = groups.values().filter_map(|group| report(group, &slot_bytes)).collect();
         let disk_bytes = disk::volume(&dir).map(|volume| volume.total);
         let silent_disks = Node::upgrade(&weak).map(|node| silent_disks(&node)).unwrap_or_default();
-        let encoded = postcard::to_vec(&Statistics {
-            zone: zone.clone(),
-            disk_bytes,
-            silent_disks,
-            groups,
-        });
+        let encoded =
+            postcard::to_vec(&Statistics { zone: zone.clone(), disk_bytes, silent_disks, groups });
         std::future::ready(encoded.map_err(|error| error.to_string()))
     });
     node.spawn(run(node.downgrade()));

@@ -570,8 +570,7 @@ impl Pipeline {
     /// Removes the settled rounds at the front of `held`, and returns their replies.
     fn release(&mut self) -> Released {
         let mut released = self.drop_stale_round();
-        while self.held.front().is_some_and(|held| held.outcome.is_some()) {
-            let held = self.held.pop_front().expect("the front was just examined");
+        while let Some(held) = self.held.pop_front_if(|held| held.outcome.is_some()) {
             let outcome = held.outcome.expect("the round is settled");
             self.held_len -= held.len;
             if outcome.is_ok() {
@@ -1162,8 +1161,9 @@ impl Execution {
         // they left in the executor's memory, so they must not fail while it commits. Its commit
         // also proves that this node still led after they had run.
         let has_entry = !entries.is_empty();
-        while has_entry && pipeline.held.back().is_some_and(Held::is_unconfirmed) {
-            let earlier = pipeline.held.pop_back().expect("the back was just examined");
+        while has_entry
+            && let Some(earlier) = pipeline.held.pop_back_if(|held| held.is_unconfirmed())
+        {
             answers.extend(earlier.answers);
             first_serial = first_serial.min(earlier.serial);
             len += earlier.len;

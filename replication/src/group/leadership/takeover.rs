@@ -176,9 +176,7 @@ impl ExecutorHealth {
             records.has_no_successor = false;
         }
         if Some(impairment) >= known {
-            let end =
-                (0..=REASON_LEN_MAX.min(reason.len())).rfind(|at| reason.is_char_boundary(*at));
-            let reason = reason[..end.unwrap_or(0)].to_owned();
+            let reason = reason[..reason.floor_char_boundary(REASON_LEN_MAX)].to_owned();
             let version = records.version;
             records.reported = Some(Record { impairment, version, reason, until_us: None });
         }

@@ -242,8 +242,8 @@ impl Destination {
         // Unlike `MEMBER LIST`, this names the TLS ports to a TLS client. Every master has the
         // same sentinels.
         let field = |instance: &Reply, name: &str| {
-            let pair = instance.items().chunks_exact(2).find(|pair| text_of(&pair[0]) == name);
-            pair.map(|pair| text_of(&pair[1])).unwrap_or_default()
+            let pair = instance.items().as_chunks().0.iter().find(|[key, _]| text_of(key) == name);
+            pair.map(|[_, value]| text_of(value)).unwrap_or_default()
         };
         let masters = self.ask_any(&[b"SENTINEL", b"MASTERS"])?;
         let name = masters.items().first().map(|master| field(master, "name")).unwrap_or_default();

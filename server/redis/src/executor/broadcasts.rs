@@ -58,8 +58,7 @@ impl Broadcasts {
     pub(super) fn take(&mut self, last: u64, position: usize, messages: &mut Vec<Message>) {
         // The leader also holds a broadcast back, so the canary has to remove both safeguards.
         let last = if canary!("group/broadcast-before-commit") { u64::MAX } else { last };
-        while self.queue.front().is_some_and(|(after, _)| *after <= last) {
-            let (_, bytes) = self.queue.pop_front().expect("the front was just examined");
+        while let Some((_, bytes)) = self.queue.pop_front_if(|(after, _)| *after <= last) {
             self.len -= bytes.len() + OVERHEAD;
 
             let (_, changes) = round::decode(&bytes).expect("it was decoded when it was queued");

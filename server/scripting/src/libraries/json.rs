@@ -441,7 +441,7 @@ fn unescape(text: &[u8]) -> Option<(char, usize)> {
         b'r' => '\r',
         b't' => '\t',
         _ => {
-            let units = text.chunks_exact(6).map_while(|escape| {
+            let units = text.as_chunks::<6>().0.iter().map_while(|escape| {
                 let mut digits = escape.strip_prefix(b"\\u")?.iter().map(|byte| char::from(*byte));
                 digits.try_fold(0, |unit, digit| Some(unit << 4 | digit.to_digit(16)? as u16))
             });

@@ -33,7 +33,7 @@ pub fn spawn_read(job: impl FnOnce() + Send + 'static) {
     QUEUE.0.send(Box::new(job)).expect("the receiver is static");
 
     let grow = |threads| (threads < wanted).then_some(threads + 1);
-    if THREADS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, grow).is_ok() {
+    if THREADS.try_update(Ordering::Relaxed, Ordering::Relaxed, grow).is_ok() {
         let builder = std::thread::Builder::new().name("disk-read".into());
         let serve = || {
             for read in &QUEUE.1 {

@@ -12,7 +12,6 @@
 //! Once prefixes are spread, this node's own replica of the home hands its subscribers over to the
 //! feed in the same way. That needs a mark only in its own feed.
 
-use std::convert::Infallible;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -90,7 +89,7 @@ pub(super) async fn prepare(
     group: GroupId,
     source: NodeId,
     successor: &OnceLock<Successor>,
-) -> Infallible {
+) -> ! {
     let mut maps = node.watch_map();
     let opened = loop {
         let map = maps.borrow_and_update().clone();
@@ -102,7 +101,7 @@ pub(super) async fn prepare(
         }
 
         if let Ok(Err(_closed)) = timeout(RETRY_PAUSE, maps.changed()).await {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
     };
     if let Some(core) = core.upgrade()
