@@ -176,34 +176,50 @@ install_packages() {
 }
 
 macos=aarch64-apple-darwin windows=x86_64-pc-windows-msvc
-oldest_rust=$(sed -n 's/^rust-version = "\(.*\)"/\1.0/p' Cargo.toml)
+required_rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 # The features of the library that need no C compiler.
 pure_features=backup,encryption,replicated,s3,simulation,tls,typed
 
-# Usage: rustup_has_oldest TARGETS...
-rustup_has_oldest() {
+# Usage: rustup_has_required TARGETS...
+rustup_has_required() {
     have rustup &&
-        rustup toolchain install "$oldest_rust" --no-self-update --profile minimal --component rust-src "${@/#/--target=}"
+        rustup toolchain install "$required_rust" --no-self-update --profile minimal --component rust-src "${@/#/--target=}"
 }
 
-# Usage: use_oldest_rust TARGETS...
-# Makes the rest of a check use the oldest supported Rust, or skips it. A standard library only works with
-# the compiler that built it, so both are installed together.
-use_oldest_rust() {
-    local prefix=$PWD/target/ci/rust-$oldest_rust
-    if [ ! -x "$prefix/bin/cargo" ] && have micromamba; then
-        micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge \
-            {rust,rust-src,rust-std-{$macos,$windows,aarch64-unknown-linux-gnu}}="$oldest_rust" || rm -rf "$prefix"
+# Usage: use_rust_for TARGETS...
+# Makes the rest of a check use a compiler that has the standard library's source and its builds for these
+# targets, or skips the check. That is the required Rust if rustup can install it. Otherwise it is the
+# newest that conda-forge has, so the check must pass --ignore-rust-version to cargo.
+use_rust_for() {
+    if rustup_has_required "$@"; then
+        export RUSTUP_TOOLCHAIN=$required_rust
+        return
     fi
 
-    if [ -x "$prefix/bin/cargo" ]; then
-        PATH=$prefix/bin:$PATH
-    elif rustup_has_oldest "$@"; then
-        export RUSTUP_TOOLCHAIN=$oldest_rust
-    else
-        skip "Rust $oldest_rust needs micromamba or rustup"
-        exit 77
+    # These two targets share one compiler, so that their checks share their builds.
+    local targets=("$macos" "$windows")
+    [ $# = 0 ] || [[ " ${targets[*]} " = *" $1 "* ]] || targets=("$@")
+    local prefix=$PWD/target/ci/rust-$required_rust-${targets[0]}
+    if [ ! -x "$prefix/bin/cargo" ] && have micromamba; then
+        # A standard library only works with the compiler that built it, which the packages declare.
+        micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge \
+            rust rust-src "${targets[@]/#/rust-std-}" || rm -rf "$prefix"
     fi
+    [ -x "$prefix/bin/cargo" ] || { skip "a compiler for ${targets[*]} needs micromamba or rustup"; exit 77; }
+
+    PATH=$prefix/bin:$PATH
+    rustc --version
+    if [[ $(rustc --version) = 'rustc 1.94.'* ]]; then
+        # This became stable in Rust 1.95.
+        export RUSTC_BOOTSTRAP=1 RUSTFLAGS='-Zcrate-attr=feature(atomic_try_update)'
+    fi
+}
+
+# Makes the rest of a check use the required Rust, and no later one, or skips the check.
+use_required_rust() {
+    [[ $(rustc --version) != "rustc $required_rust."* ]] || return 0
+    rustup_has_required || { skip "rustup cannot install Rust $required_rust"; exit 77; }
+    export RUSTUP_TOOLCHAIN=$required_rust
 }
 
 have cargo || . "$HOME/.cargo/env"
@@ -211,7 +227,10 @@ have cargo || . "$HOME/.cargo/env"
 # The step `install` puts the Python clients here.
 PATH=$PWD/target/ci/venv/bin:$PATH
 
-# It also puts Redis 8 and Valkey here, if it can.
+# The step `applications` puts Node.js here, unless the machine has the right version.
+PATH=$PWD/target/ci/node/bin:$PATH
+
+# The step `install` also puts Redis 8 and Valkey here, if it can.
 [ ! -x target/ci/redis/bin/redis-server ] ||
     export STRANDLINE_TEST_REDIS_8=$PWD/target/ci/redis/bin/redis-server
 [ ! -x target/ci/valkey/bin/valkey-server ] ||

@@ -18,7 +18,7 @@ jobs:
     timeout-minutes: 120
     # The checks expect Debian. Some of them mount file systems, create namespaces and trace processes.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

@@ -32,7 +32,7 @@ jobs:
         with:
           python-version: "3.12"
       - id: rust
-        run: rustup toolchain install 1.95 --profile minimal --no-self-update && rustup default 1.95
+        run: rustup toolchain install 1.100 --profile minimal --no-self-update && rustup default 1.100
 
       # Each check runs even if an earlier one has failed.
       - name: The README's first command

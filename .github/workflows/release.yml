@@ -62,7 +62,7 @@ jobs:
         with:
           target: ${{ matrix.target }}
           manylinux: ${{ matrix.manylinux }}
-          rust-toolchain: "1.95"
+          rust-toolchain: "1.100"
           args: --locked --profile dist --manifest-path python/Cargo.toml --out dist
 
       - name: Test the wheel

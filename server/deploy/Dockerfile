@@ -1,7 +1,7 @@
 # Build from the root of the repository:
 #   docker build -f server/deploy/Dockerfile -t strandline .
 # To use an existing program, add `--build-context build=DIR`, where DIR contains `strandline`.
-FROM docker.io/library/rust:1-bookworm AS build
+FROM docker.io/library/rust:1.100-bookworm AS build
 WORKDIR /source
 COPY . .
 RUN cargo build --profile dist --locked -p strandline-cli && cp target/dist/strandline /
