@@ -8,7 +8,7 @@
 //! append(entries, flushed) -> Wal::append_each -> readable from memory at once
 //!                                   |
 //!                             durable (a group, one sync for many callers)
-//!                                   +-> hook -> flushed.log_io_completed(Ok)
+//!                                   +-> hook -> flushed.io_completed(Ok)
 //! ```
 //!
 //! The example shows these techniques:
@@ -25,7 +25,6 @@
 //! - **The state file has a checksum**, because it uses the framing of a log record.
 //!
 //! ```
-//! use std::io::Cursor; // required by the macro
 //! use strandline_openraft::LogStore;
 //! use strandline_disk::RealDisk;
 //! use strandline_wal::Options;

@@ -14,13 +14,10 @@ use std::ops::{Bound, RangeBounds};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{
-    AnyError, Entry, LogId, LogState, OptionalSend, RaftLogReader, RaftTypeConfig, StorageError,
-    StorageIOError, Vote,
-};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use openraft::entry::RaftEntry;
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::type_config::alias::{LogIdOf, VoteOf};
+use openraft::{LogState, OptionalSend, RaftLogReader, RaftTypeConfig};
 use strandline_disk::Disk;
 use strandline_wal::{Error, Lsn, Options, Wal};
 
@@ -29,8 +26,6 @@ use crate::state::State;
 /// The maximum number of bytes read for one message. The first entry is read regardless of its
 /// size.
 const READ_LEN_MAX: usize = 1 << 20;
-
-type Result<T, C> = std::result::Result<T, StorageError<<C as RaftTypeConfig>::NodeId>>;
 
 /// An openraft log store. Clones share the log, which is closed when the last one is dropped.
 pub struct LogStore<C: RaftTypeConfig> {
@@ -54,32 +49,24 @@ struct Shared<C: RaftTypeConfig> {
 
 /// The in-memory state of the store.
 struct Inner<C: RaftTypeConfig> {
-    state: State<C::NodeId>,
+    state: State<C>,
     /// The ID of the last entry.
-    last: Option<LogId<C::NodeId>>,
+    last: Option<LogIdOf<C>>,
     /// Encoded entries that are not yet known to be durable.
     pending: VecDeque<(Lsn, Arc<[u8]>)>,
     /// The callbacks that wait for durability, ordered by LSN.
-    waiting: VecDeque<(Lsn, LogFlushed<C>)>,
+    waiting: VecDeque<(Lsn, IOFlushed<C>)>,
     /// The error that stopped the log, if any.
     stopped: Option<String>,
 }
 
-impl<C> LogStore<C>
-where
-    C: RaftTypeConfig<Entry = Entry<C>>,
-    C::D: Serialize + DeserializeOwned,
-{
+impl<C: RaftTypeConfig> LogStore<C> {
     /// Opens the log in `dir`, and starts the thread that writes it.
     ///
     /// # Errors
     ///
     /// Fails if the directory is locked, corrupt, unreadable or not a log.
-    pub fn open(
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        options: Options,
-    ) -> std::result::Result<Self, Error> {
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path, options: Options) -> Result<Self, Error> {
         let (wal, _) = Wal::open(Arc::clone(&disk), dir, options)?;
         let state = State::read(&*disk, dir)?;
         let mut last = last_of::<C>(&wal, &state)?;
@@ -114,20 +101,15 @@ where
     }
 
     /// Reads the entries in `from..to`, up to about `len_max` bytes.
-    fn read(
-        &self,
-        from: u64,
-        to: u64,
-        len_max: usize,
-    ) -> std::result::Result<Vec<Entry<C>>, AnyError> {
+    fn read(&self, from: u64, to: u64, len_max: usize) -> io::Result<Vec<C::Entry>> {
         let mut entries = Vec::new();
         let mut len = 0;
-        let mut take = |payload: &[u8]| -> std::result::Result<bool, AnyError> {
+        let mut take = |payload: &[u8]| -> io::Result<bool> {
             if len > 0 && len + payload.len() > len_max {
                 return Ok(false);
             }
             len += payload.len();
-            entries.push(postcard::from_bytes(payload).map_err(|error| AnyError::new(&error))?);
+            entries.push(postcard::from_bytes(payload).map_err(io::Error::other)?);
             Ok(true)
         };
 
@@ -151,10 +133,10 @@ where
         let end = pending.first().map_or(position(to), |(lsn, _)| *lsn);
         let mut reader = self.shared.wal.reader(position(from));
         while reader.next_lsn() < end {
-            let records = reader.next_records().map_err(|error| AnyError::new(&error))?;
+            let records = reader.next_records().map_err(io::Error::other)?;
             let Some(records) = records else { break };
             for record in records.iter() {
-                let (lsn, record) = record.map_err(AnyError::error)?;
+                let (lsn, record) = record.map_err(io::Error::other)?;
                 if lsn >= end {
                     break;
                 }
@@ -172,7 +154,7 @@ where
     }
 
     /// Updates the state file, and then the copy in memory.
-    fn change(&self, change: impl FnOnce(&mut State<C::NodeId>)) -> std::result::Result<(), Error> {
+    fn change(&self, change: impl FnOnce(&mut State<C>)) -> Result<(), Error> {
         let mut state = self.shared.lock().state.clone();
         change(&mut state);
         state.write(&*self.shared.disk, &self.shared.dir)?;
@@ -184,10 +166,10 @@ where
     fn append_at(
         &self,
         first: u64,
-        last: LogId<C::NodeId>,
+        last: LogIdOf<C>,
         payloads: Vec<Arc<[u8]>>,
-        flushed: LogFlushed<C>,
-    ) -> std::result::Result<(), Error> {
+        flushed: IOFlushed<C>,
+    ) -> Result<(), Error> {
         let wal = &self.shared.wal;
         if wal.last() < wal.first() && position(first) != wal.last().next() {
             // An empty log starts at the index of the first entry.
@@ -220,7 +202,7 @@ where
         Ok(())
     }
 
-    fn truncate_to(&self, last: Lsn) -> std::result::Result<(), Error> {
+    fn truncate_to(&self, last: Lsn) -> Result<(), Error> {
         self.shared.wal.truncate(last)?;
         let state = self.shared.lock().state.clone();
         let found = last_of::<C>(&self.shared.wal, &state)?;
@@ -228,7 +210,7 @@ where
         Ok(())
     }
 
-    fn purge_to(&self, to: LogId<C::NodeId>) -> std::result::Result<(), Error> {
+    fn purge_to(&self, to: LogIdOf<C>) -> Result<(), Error> {
         // Record the purge first, so that recovery never looks for dropped entries.
         let lsn = position(to.index);
         self.change(|state| state.purged = state.purged.take().max(Some(to.clone())))?;
@@ -245,21 +227,19 @@ where
     }
 
     /// Runs [`read`](Self::read) on a thread that may block.
-    async fn read_async(&self, from: u64, to: u64, len_max: usize) -> Result<Vec<Entry<C>>, C> {
+    async fn read_async(&self, from: u64, to: u64, len_max: usize) -> io::Result<Vec<C::Entry>> {
         let store = self.clone();
-        let read = tokio::task::spawn_blocking(move || store.read(from, to, len_max)).await;
-        let read = read.map_err(|error| AnyError::new(&error)).flatten();
-        Ok(read.map_err(StorageIOError::read_logs)?)
+        tokio::task::spawn_blocking(move || store.read(from, to, len_max)).await?
     }
 
     /// Runs `work` on a thread that may block.
     async fn blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Self) -> std::result::Result<T, Error> + Send + 'static,
-    ) -> std::result::Result<T, AnyError> {
+        work: impl FnOnce(&Self) -> Result<T, Error> + Send + 'static,
+    ) -> io::Result<T> {
         let store = self.clone();
         let done = tokio::task::spawn_blocking(move || work(&store)).await;
-        done.map_err(|error| AnyError::new(&error))?.map_err(|error| AnyError::new(&error))
+        done?.map_err(io::Error::other)
     }
 }
 
@@ -283,7 +263,7 @@ fn durable<C: RaftTypeConfig>(inner: &Mutex<Inner<C>>, durable: Lsn) {
     let callbacks: Vec<_> = inner.waiting.drain(..count).collect();
     drop(inner);
     for (_, flushed) in callbacks {
-        flushed.log_io_completed(Ok(()));
+        flushed.io_completed(Ok(()));
     }
 }
 
@@ -294,7 +274,7 @@ fn stopped<C: RaftTypeConfig>(inner: &Mutex<Inner<C>>, error: &Error) {
     let callbacks: Vec<_> = inner.waiting.drain(..).collect();
     drop(inner);
     for (_, flushed) in callbacks {
-        flushed.log_io_completed(Err(io::Error::other(error.to_string())));
+        flushed.io_completed(Err(io::Error::other(error.to_string())));
     }
 }
 
@@ -312,14 +292,7 @@ fn position(index: u64) -> Lsn {
 }
 
 /// Returns the ID of the last entry or, if the log is empty, of the last purged one.
-fn last_of<C>(
-    wal: &Wal,
-    state: &State<C::NodeId>,
-) -> std::result::Result<Option<LogId<C::NodeId>>, Error>
-where
-    C: RaftTypeConfig<Entry = Entry<C>>,
-    C::D: DeserializeOwned,
-{
+fn last_of<C: RaftTypeConfig>(wal: &Wal, state: &State<C>) -> Result<Option<LogIdOf<C>>, Error> {
     let last = wal.last();
     if last < wal.first()
         || state.purged.as_ref().is_some_and(|purged| position(purged.index) >= last)
@@ -327,22 +300,18 @@ where
         return Ok(state.purged.clone());
     }
     let Some(payload) = wal.read(last)? else { return Ok(state.purged.clone()) };
-    let entry: Entry<C> = postcard::from_bytes(&payload).map_err(|error| {
+    let entry: C::Entry = postcard::from_bytes(&payload).map_err(|error| {
         let expected = "an encoded openraft entry".into();
         Error::Corruption { path: "log".into(), offset: 0, expected, found: error.to_string() }
     })?;
-    Ok(Some(entry.log_id))
+    Ok(Some(entry.log_id()))
 }
 
-impl<C> RaftLogReader<C> for LogStore<C>
-where
-    C: RaftTypeConfig<Entry = Entry<C>>,
-    C::D: Serialize + DeserializeOwned,
-{
+impl<C: RaftTypeConfig> RaftLogReader<C> for LogStore<C> {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry<C>>, C> {
+    ) -> io::Result<Vec<C::Entry>> {
         let from = match range.start_bound() {
             Bound::Included(from) => *from,
             Bound::Excluded(before) => before.saturating_add(1),
@@ -356,19 +325,19 @@ where
         self.read_async(from, to, usize::MAX).await
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry<C>>, C> {
+    async fn read_vote(&mut self) -> io::Result<Option<VoteOf<C>>> {
+        Ok(self.shared.lock().state.vote.clone())
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<C::Entry>> {
         self.read_async(start, end, READ_LEN_MAX).await
     }
 }
 
-impl<C> RaftLogStorage<C> for LogStore<C>
-where
-    C: RaftTypeConfig<Entry = Entry<C>>,
-    C::D: Serialize + DeserializeOwned,
-{
+impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStore<C> {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<C>, C> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<C>> {
         let inner = self.shared.lock();
         let (purged, last) = (inner.state.purged.clone(), inner.last.clone());
         Ok(LogState { last_purged_log_id: purged, last_log_id: last })
@@ -378,56 +347,45 @@ where
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<C::NodeId>) -> Result<(), C> {
+    async fn save_vote(&mut self, vote: &VoteOf<C>) -> io::Result<()> {
         let vote = vote.clone();
-        let saved = self.blocking(move |store| store.change(|state| state.vote = Some(vote)));
-        Ok(saved.await.map_err(StorageIOError::write_vote)?)
+        self.blocking(move |store| store.change(|state| state.vote = Some(vote))).await
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote<C::NodeId>>, C> {
-        Ok(self.shared.lock().state.vote.clone())
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId<C::NodeId>>) -> Result<(), C> {
+    async fn save_committed(&mut self, committed: Option<LogIdOf<C>>) -> io::Result<()> {
         // This is only a hint, so it is written with the next vote or purge.
         self.shared.lock().state.committed = committed;
         Ok(())
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId<C::NodeId>>, C> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogIdOf<C>>> {
         Ok(self.shared.lock().state.committed.clone())
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<C>) -> Result<(), C>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<C>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<C>> + OptionalSend,
+        I: IntoIterator<Item = C::Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let (mut ids, mut payloads) = (Vec::new(), Vec::new());
         for entry in entries {
-            let payload = postcard::to_vec(&entry);
-            let payload =
-                payload.map_err(|error| StorageIOError::write_logs(AnyError::new(&error)))?;
+            let payload = postcard::to_vec(&entry).map_err(io::Error::other)?;
             payloads.push(Arc::from(payload));
-            ids.push(entry.log_id);
+            ids.push(entry.log_id());
         }
         let (Some(first), Some(last)) = (ids.first().map(|id| id.index), ids.pop()) else {
-            callback.log_io_completed(Ok(()));
+            callback.io_completed(Ok(()));
             return Ok(());
         };
-        let appended = self.blocking(move |store| store.append_at(first, last, payloads, callback));
-        Ok(appended.await.map_err(StorageIOError::write_logs)?)
+        self.blocking(move |store| store.append_at(first, last, payloads, callback)).await
     }
 
-    async fn truncate(&mut self, log_id: LogId<C::NodeId>) -> Result<(), C> {
-        // The entry `log_id` is removed too. The last one to keep has `index - 1`, and so LSN
-        // `index`.
-        let truncated = self.blocking(move |store| store.truncate_to(Lsn(log_id.index)));
-        Ok(truncated.await.map_err(StorageIOError::write_logs)?)
+    async fn truncate_after(&mut self, last: Option<LogIdOf<C>>) -> io::Result<()> {
+        let last = last.map_or(Lsn(0), |last| position(last.index));
+        self.blocking(move |store| store.truncate_to(last)).await
     }
 
-    async fn purge(&mut self, log_id: LogId<C::NodeId>) -> Result<(), C> {
-        let purged = self.blocking(move |store| store.purge_to(log_id));
-        Ok(purged.await.map_err(StorageIOError::write_logs)?)
+    async fn purge(&mut self, log_id: LogIdOf<C>) -> io::Result<()> {
+        self.blocking(move |store| store.purge_to(log_id)).await
     }
 }

@@ -3,7 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use openraft::{LogId, NodeId, Vote};
+use openraft::RaftTypeConfig;
+use openraft::type_config::alias::{LogIdOf, VoteOf};
 use serde::{Deserialize, Serialize};
 use strandline_disk::{Disk, OpenMode, replace_file};
 use strandline_wal::record::{self, Kind};
@@ -17,18 +18,18 @@ const KIND: Kind = Kind(0x80);
 const LEN_MAX: u64 = 4096;
 
 /// The state that openraft persists besides its log entries.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
-pub(crate) struct State<N: NodeId> {
+pub(crate) struct State<C: RaftTypeConfig> {
     /// The most recent vote.
-    pub(crate) vote: Option<Vote<N>>,
+    pub(crate) vote: Option<VoteOf<C>>,
     /// The last entry known to be committed.
-    pub(crate) committed: Option<LogId<N>>,
+    pub(crate) committed: Option<LogIdOf<C>>,
     /// The last entry that was purged from the front of the log.
-    pub(crate) purged: Option<LogId<N>>,
+    pub(crate) purged: Option<LogIdOf<C>>,
 }
 
-impl<N: NodeId> State<N> {
+impl<C: RaftTypeConfig> State<C> {
     /// Reads the state file, or returns an empty state if there is none.
     ///
     /// # Errors

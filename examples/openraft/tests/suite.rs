@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use memory::{StateMachine, Types};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
-use openraft::testing::{StoreBuilder, Suite, blank_ent, log_id};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::testing::{blank_ent, log_id};
 use openraft::{RaftLogReader, StorageError, Vote};
 use strandline_disk::simulated::Survival;
 use strandline_disk::{Disk, RealDisk, SimulatedDisk};
@@ -24,7 +25,7 @@ struct Builder;
 impl StoreBuilder<Types, LogStore<Types>, StateMachine, tempfile::TempDir> for Builder {
     async fn build(
         &self,
-    ) -> Result<(tempfile::TempDir, LogStore<Types>, StateMachine), StorageError<u64>> {
+    ) -> Result<(tempfile::TempDir, LogStore<Types>, StateMachine), StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(RealDisk::open(dir.path(), None).unwrap());
         let store = LogStore::open(disk, dir.path(), options()).unwrap();
@@ -32,9 +33,9 @@ impl StoreBuilder<Types, LogStore<Types>, StateMachine, tempfile::TempDir> for B
     }
 }
 
-#[test]
-fn the_suite_of_openraft_passes() {
-    Suite::test_all(Builder).unwrap();
+#[tokio::test]
+async fn the_suite_of_openraft_passes() {
+    Suite::test_all(Builder).await.unwrap();
 }
 
 /// Opens a store without a background worker. A worker would survive the simulated power cut and
@@ -61,10 +62,10 @@ async fn durable_entries_survive_a_power_cut() {
     store.save_vote(&vote).await.unwrap();
 
     // An entry or a log ID is given by its term, its leader and its index.
-    store.blocking_append((0..10).map(|index| blank_ent(3, 1, index))).await.unwrap();
-    store.truncate(log_id(3, 1, 8)).await.unwrap();
-    store.blocking_append([blank_ent(4, 1, 8)]).await.unwrap();
-    store.purge(log_id(3, 1, 2)).await.unwrap();
+    store.blocking_append((0..10).map(|index| blank_ent::<Types>(3, 1, index))).await.unwrap();
+    store.truncate_after(Some(log_id::<Types>(3, 1, 7))).await.unwrap();
+    store.blocking_append([blank_ent::<Types>(4, 1, 8)]).await.unwrap();
+    store.purge(log_id::<Types>(3, 1, 2)).await.unwrap();
     disk.power_cut();
     drop(store);
 
@@ -72,17 +73,20 @@ async fn durable_entries_survive_a_power_cut() {
     assert_eq!(store.read_vote().await.unwrap(), Some(vote));
     assert_eq!(indexes(&mut store).await, [3, 4, 5, 6, 7, 8]);
     let state = store.get_log_state().await.unwrap();
-    assert_eq!(state.last_purged_log_id, Some(log_id(3, 1, 2)));
-    assert_eq!(state.last_log_id, Some(log_id(4, 1, 8)));
+    assert_eq!(state.last_purged_log_id, Some(log_id::<Types>(3, 1, 2)));
+    assert_eq!(state.last_log_id, Some(log_id::<Types>(4, 1, 8)));
     // A snapshot is ahead of the log.
-    store.purge(log_id(5, 1, 100)).await.unwrap();
-    store.blocking_append([blank_ent(5, 1, 101)]).await.unwrap();
+    store.purge(log_id::<Types>(5, 1, 100)).await.unwrap();
+    store.blocking_append([blank_ent::<Types>(5, 1, 101)]).await.unwrap();
     disk.power_cut();
     drop(store);
 
     let mut store = open(disk);
     assert_eq!(indexes(&mut store).await, [101]);
-    assert_eq!(store.get_log_state().await.unwrap().last_purged_log_id, Some(log_id(5, 1, 100)));
+    assert_eq!(
+        store.get_log_state().await.unwrap().last_purged_log_id,
+        Some(log_id::<Types>(5, 1, 100))
+    );
 }
 
 #[tokio::test]
@@ -95,7 +99,7 @@ async fn entries_can_be_read_before_they_are_durable() {
     let writer = store.clone();
     let appended = tokio::spawn(async move {
         let mut writer = writer;
-        writer.blocking_append((0..3).map(|index| blank_ent(1, 1, index))).await
+        writer.blocking_append((0..3).map(|index| blank_ent::<Types>(1, 1, index))).await
     });
     while indexes(&mut store).await.is_empty() {
         tokio::task::yield_now().await;
@@ -134,12 +138,12 @@ async fn entries_of_an_earlier_term_do_not_outlive_a_snapshot() {
     let disk = Arc::new(SimulatedDisk::new(9));
     let disk = &*Box::leak(Box::new(disk));
     let mut store = open(disk);
-    store.blocking_append((0..=10).map(|index| blank_ent(1, 1, index))).await.unwrap();
+    store.blocking_append((0..=10).map(|index| blank_ent::<Types>(1, 1, index))).await.unwrap();
 
     // The snapshot has term 3 at index 8, so entries 9 and 10 of term 1 are stale.
-    store.purge(log_id(3, 1, 8)).await.unwrap();
-    assert_eq!(store.get_log_state().await.unwrap().last_log_id, Some(log_id(3, 1, 8)));
-    store.blocking_append([blank_ent(3, 1, 9)]).await.unwrap();
+    store.purge(log_id::<Types>(3, 1, 8)).await.unwrap();
+    assert_eq!(store.get_log_state().await.unwrap().last_log_id, Some(log_id::<Types>(3, 1, 8)));
+    store.blocking_append([blank_ent::<Types>(3, 1, 9)]).await.unwrap();
     drop(store);
     assert_eq!(indexes(&mut open(disk)).await, [9]);
 }

@@ -30,6 +30,13 @@ struct Payment {
     amount: i64,
 }
 
+/// openraft requires this of a command, for its log messages.
+impl std::fmt::Display for Payment {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(&self.id)
+    }
+}
+
 impl Payment {
     /// Returns a new payment. All come from one account, so each depends on the one before.
     fn next() -> Self {

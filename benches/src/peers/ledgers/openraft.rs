@@ -5,22 +5,26 @@
 //! omissions favour openraft.
 
 use std::collections::{BTreeMap, HashMap};
-use std::io::{self, Cursor};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use openraft::error::{InstallSnapshotError, RPCError, RaftError, Unreachable};
+use futures_util::{Stream, TryStreamExt};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendError, VoteRequest,
+    VoteResponse,
 };
-use openraft::storage::RaftStateMachine;
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::type_config::alias::{
+    LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
+};
 use openraft::{
-    BasicNode, Config, Entry, EntryPayload, LogId, Raft, RaftNetwork, RaftNetworkFactory,
-    RaftSnapshotBuilder, Snapshot, SnapshotMeta, SnapshotPolicy, StorageError, StoredMembership,
+    BasicNode, Config, EntryPayload, RaftNetworkFactory, RaftNetworkV2, RaftSnapshotBuilder,
+    SnapshotPolicy, StoredMembership,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -37,11 +41,11 @@ pub(super) const OPENER: Opener = Opener { name: "openraft", open };
 
 openraft::declare_raft_types!(Types: D = Payment, R = i64);
 
-type Stored<T> = Result<T, StorageError<u64>>;
-type Called<T, E = RaftError<u64>> = Result<T, RPCError<u64, BasicNode, E>>;
+type Raft = openraft::Raft<Types, Ledger>;
+type Called<T> = Result<T, RPCError<Types>>;
 
 struct Cluster {
-    leader: Raft<Types>,
+    leader: Raft,
     runtime: Runtime,
 }
 
@@ -51,7 +55,7 @@ fn open(dir: &Path) -> Result<Box<dyn Store>> {
 }
 
 /// Starts three nodes, and returns the first once it leads.
-async fn start(dir: &Path) -> Result<Raft<Types>> {
+async fn start(dir: &Path) -> Result<Raft> {
     // The times are in milliseconds. They are long, because openraft also uses the heartbeat
     // interval as the timeout of an append, which includes the follower's sync.
     let config = Config {
@@ -83,7 +87,10 @@ async fn start(dir: &Path) -> Result<Raft<Types>> {
 
     let leader = nodes.swap_remove(0);
     leader.initialize(members).await?;
-    leader.wait(Some(Duration::from_secs(60))).current_leader(0, "the first election").await?;
+
+    // A new leader refuses writes until a majority has answered it.
+    let wait = leader.wait(Some(Duration::from_secs(60)));
+    wait.leader_with_quorum_acked(None, "the first election").await?;
     Ok(leader)
 }
 
@@ -103,8 +110,8 @@ impl Store for Cluster {
 struct Ledger {
     balances: HashMap<String, i64>,
     paid: HashMap<String, Payment>,
-    applied: Option<LogId<u64>>,
-    membership: StoredMembership<u64, BasicNode>,
+    applied: Option<LogIdOf<Types>>,
+    membership: StoredMembershipOf<Types>,
 }
 
 impl Ledger {
@@ -118,34 +125,37 @@ impl Ledger {
 }
 
 impl RaftStateMachine<Types> for Ledger {
+    type SnapshotData = ();
     type SnapshotBuilder = Self;
 
     async fn applied_state(
         &mut self,
-    ) -> Stored<(Option<LogId<u64>>, StoredMembership<u64, BasicNode>)> {
+    ) -> io::Result<(Option<LogIdOf<Types>>, StoredMembershipOf<Types>)> {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I: IntoIterator<Item = Entry<Types>> + Send>(
-        &mut self,
-        entries: I,
-    ) -> Stored<Vec<i64>> {
-        let mut replies = Vec::new();
-        for entry in entries {
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
+    {
+        while let Some((entry, responder)) = entries.try_next().await? {
             self.applied = Some(entry.log_id);
-            replies.push(match entry.payload {
+            let reply = match entry.payload {
                 EntryPayload::Blank => 0,
                 EntryPayload::Normal(payment) => self.pay(&payment),
                 EntryPayload::Membership(members) => {
                     self.membership = StoredMembership::new(self.applied, members);
                     0
                 }
-            });
+            };
+            if let Some(responder) = responder {
+                responder.send(reply);
+            }
         }
-        Ok(replies)
+        Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Stored<Option<Snapshot<Types>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, ()>>> {
         Ok(None)
     }
 
@@ -153,21 +163,15 @@ impl RaftStateMachine<Types> for Ledger {
         no_snapshots()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Stored<Box<Cursor<Vec<u8>>>> {
-        no_snapshots()
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        _: &SnapshotMeta<u64, BasicNode>,
-        _: Box<Cursor<Vec<u8>>>,
-    ) -> Stored<()> {
+    async fn install_snapshot(&mut self, _: &SnapshotMetaOf<Types>, (): ()) -> io::Result<()> {
         no_snapshots()
     }
 }
 
 impl RaftSnapshotBuilder<Types> for Ledger {
-    async fn build_snapshot(&mut self) -> Stored<Snapshot<Types>> {
+    type SnapshotData = ();
+
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, ()>> {
         no_snapshots()
     }
 }
@@ -179,7 +183,7 @@ fn no_snapshots() -> ! {
 #[derive(Serialize, Deserialize)]
 enum Request {
     Append(AppendEntriesRequest<Types>),
-    Vote(VoteRequest<u64>),
+    Vote(VoteRequest<Types>),
 }
 
 /// A connection that carries messages with their lengths.
@@ -205,12 +209,14 @@ impl Connection {
     }
 }
 
-async fn serve(raft: Raft<Types>, stream: TcpStream) -> Result<()> {
+async fn serve(raft: Raft, stream: TcpStream) -> Result<()> {
     let mut connection = Connection::new(stream)?;
     loop {
         match connection.receive().await? {
             Request::Append(request) => {
-                connection.send(raft.append_entries(request).await?).await?
+                // Only this form of a rejection can be serialised.
+                let result = raft.append_entries(request).await?;
+                connection.send(result.map_err(StreamAppendError::from)).await?
             }
             Request::Vote(request) => connection.send(raft.vote(request).await?).await?,
         }
@@ -248,24 +254,34 @@ impl Client {
     }
 }
 
-impl RaftNetwork<Types> for Client {
+impl RaftNetworkV2<Types> for Client {
+    type SnapshotData = ();
+
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Called<AppendEntriesResponse<u64>> {
-        self.call(Request::Append(request)).await.map_err(|error| Unreachable::new(&error).into())
+    ) -> Called<AppendResult<Types>> {
+        let result: Result<_, StreamAppendError<Types>> =
+            self.call(Request::Append(request)).await.map_err(|error| Unreachable::new(&error))?;
+        Ok(result.map_err(Into::into))
     }
 
-    async fn vote(&mut self, request: VoteRequest<u64>, _: RPCOption) -> Called<VoteResponse<u64>> {
+    async fn vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> Called<VoteResponse<Types>> {
         self.call(Request::Vote(request)).await.map_err(|error| Unreachable::new(&error).into())
     }
 
-    async fn install_snapshot(
+    async fn full_snapshot(
         &mut self,
-        _: InstallSnapshotRequest<Types>,
+        _: VoteOf<Types>,
+        _: SnapshotOf<Types, ()>,
+        _: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
-    ) -> Called<InstallSnapshotResponse<u64>, RaftError<u64, InstallSnapshotError>> {
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         no_snapshots()
     }
 }

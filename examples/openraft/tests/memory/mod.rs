@@ -1,13 +1,12 @@
 //! An in-memory state machine. openraft's test suite needs one beside the log store that it tests.
 
-use std::io::Cursor;
+use std::io::{Error, Result};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use openraft::storage::RaftStateMachine;
-use openraft::{
-    Entry, EntryPayload, LogId, RaftSnapshotBuilder, Snapshot, SnapshotMeta, StorageError,
-    StorageIOError, StoredMembership,
-};
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::type_config::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
+use openraft::{EntryPayload, RaftSnapshotBuilder, SnapshotMeta, StoredMembership};
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
@@ -15,7 +14,7 @@ openraft::declare_raft_types!(
     pub(crate) Types: D = String, R = ()
 );
 
-type Result<T> = std::result::Result<T, StorageError<u64>>;
+type Snapshot = SnapshotOf<Types, Vec<u8>>;
 
 /// Records the applied commands and the membership. Clones share the state.
 #[derive(Clone, Debug, Default)]
@@ -23,8 +22,8 @@ pub(crate) struct StateMachine(Arc<Mutex<State>>);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct State {
-    last: Option<LogId<u64>>,
-    membership: StoredMembership<u64, openraft::BasicNode>,
+    last: Option<LogIdOf<Types>>,
+    membership: StoredMembershipOf<Types>,
     applied: Vec<String>,
     snapshot: Option<Vec<u8>>,
 }
@@ -36,18 +35,17 @@ impl StateMachine {
 }
 
 impl State {
-    fn current(&self, bytes: Vec<u8>) -> Snapshot<Types> {
-        let meta = SnapshotMeta {
-            last_log_id: self.last,
-            last_membership: self.membership.clone(),
-            snapshot_id: format!("{:?}", self.last),
-        };
-        Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) }
+    fn current(&self, bytes: Vec<u8>) -> Snapshot {
+        let meta =
+            SnapshotMeta { last_log_id: self.last, last_membership: self.membership.clone() };
+        Snapshot { meta, snapshot: bytes }
     }
 }
 
 impl RaftSnapshotBuilder<Types> for StateMachine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>> {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> Result<Snapshot> {
         let mut state = self.lock();
         // Keep the old snapshot out of the new one.
         state.snapshot = None;
@@ -58,23 +56,22 @@ impl RaftSnapshotBuilder<Types> for StateMachine {
 }
 
 impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = Self;
 
     async fn applied_state(
         &mut self,
-    ) -> Result<(Option<LogId<u64>>, StoredMembership<u64, openraft::BasicNode>)> {
+    ) -> Result<(Option<LogIdOf<Types>>, StoredMembershipOf<Types>)> {
         let state = self.lock();
         Ok((state.last, state.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<()>>
+    async fn apply<S>(&mut self, mut entries: S) -> Result<()>
     where
-        I: IntoIterator<Item = Entry<Types>> + openraft::OptionalSend,
-        I::IntoIter: openraft::OptionalSend,
+        S: Stream<Item = Result<EntryResponder<Types>>> + Unpin + Send,
     {
-        let mut state = self.lock();
-        let mut answers = Vec::new();
-        for entry in entries {
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let mut state = self.lock();
             state.last = Some(entry.log_id);
             match entry.payload {
                 EntryPayload::Blank => {}
@@ -83,35 +80,29 @@ impl RaftStateMachine<Types> for StateMachine {
                     state.membership = StoredMembership::new(Some(entry.log_id), members);
                 }
             }
-            answers.push(());
+            if let Some(responder) = responder {
+                responder.send(());
+            }
         }
-        Ok(answers)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>> {
-        Ok(Box::default())
-    }
-
     async fn install_snapshot(
         &mut self,
-        meta: &SnapshotMeta<u64, openraft::BasicNode>,
-        snapshot: Box<Cursor<Vec<u8>>>,
+        meta: &SnapshotMetaOf<Types>,
+        bytes: Vec<u8>,
     ) -> Result<()> {
-        let bytes = snapshot.into_inner();
-        let installed = postcard::from_bytes(&bytes);
-        let installed: State = installed.map_err(|error| {
-            StorageIOError::read_snapshot(None, openraft::AnyError::new(&error))
-        })?;
+        let installed: State = postcard::from_bytes(&bytes).map_err(Error::other)?;
         let (last, membership) = (meta.last_log_id, meta.last_membership.clone());
         *self.lock() = State { last, membership, snapshot: Some(bytes), ..installed };
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>> {
         let state = self.lock();
         Ok(state.snapshot.clone().map(|bytes| state.current(bytes)))
     }
