@@ -1,6 +1,6 @@
 //! `inspect KIND PATH`: prints a file of the store as annotated text.
 //!
-//! The command only reads, and shows as much of a corrupt file as it can. `docs/format/` describes
+//! The command only reads, and shows as much of a corrupt file as it can. `docs/format/` lists
 //! the formats. It takes no lock, so for a file of a running node it shows the contents at that
 //! moment.
 

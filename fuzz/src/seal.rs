@@ -3,8 +3,8 @@
 //!
 //! A mutation that breaks a checksum is rejected at once and never reaches the code behind the
 //! check. These functions walk a file as far as possible and rewrite every checksum. They follow
-//! the specifications in `docs/format/` instead of sharing code with the product, so they also test
-//! those pages. A valid file is left unchanged.
+//! the layouts in the comments of the formats' modules instead of sharing code with the product, so
+//! they also test those comments. A valid file is left unchanged.
 
 /// The length of a WAL header and the offset of its checksum.
 const HEADER_LEN: usize = 64;
@@ -178,7 +178,7 @@ pub(crate) fn current(file: &mut [u8]) {
 mod tests {
     use super::*;
 
-    /// Checks that `docs/format/` and the product agree on every checksum.
+    /// Checks that the documented layouts and the product agree on every checksum.
     #[test]
     fn sealing_preserves_valid_files_and_restores_checksums() {
         let record = crate::seeds::record(b"payload");

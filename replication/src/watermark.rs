@@ -6,7 +6,11 @@
 //!
 //! A watermark is written only once the save is durable, and is never synced, so no vote waits for
 //! another sync. It is thus a lower bound: one that is old, damaged or missing can hide an outdated
-//! file, but cannot report one that is current. `docs/format/hard-state.md` has the format.
+//! file, but cannot report one that is current.
+//!
+//! ```text
+//! | SLFW | version (4) | numbers (8 each) | crc32 (4) |
+//! ```
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The encoding of manifest records. See `docs/format/manifest.md`.
+//! The encoding of manifest records.
 //!
 //! An `Edit` is like RocksDB's `VersionEdit`. A manifest file starts with a *base*, which is a
 //! series of edits that describe the whole state, and each flush or compaction appends more.
@@ -15,6 +15,23 @@
 //! record's position. A stale or misdirected record is therefore detected. `durable` is the last
 //! record known to be durable when this one was written, which distinguishes a torn tail from
 //! corruption. A *marker* ends after the flags and changes nothing.
+//!
+//! An edit continues with the count of removed tables (4), the machine state, and five lists.
+//! Numbers have 8 bytes unless a size is given, and each of the last two lists starts with its
+//! count (4):
+//!
+//! ```text
+//! keyspace   | id (4) | name len (4) | created | dropped | name |
+//! added      | number | number in the file | level (4) | crc32 (4) | size | cells | tombstones |
+//!            | index min | index max | purged | digest | pointed-to bytes | trimmed bytes | keys |
+//! removed    | number | level |
+//! usage      | number of the value file | bytes | garbage |
+//! tombstone  | index, or 0 to clear the range | keys |
+//! keys       | first len (4) | second len (4) | first full key | second full key |
+//! ```
+//!
+//! Level 12 holds the value files. An edit that removes a table and adds it again moves it, or
+//! *trims* it: a higher smallest key records that a compaction has merged the start of the file.
 
 use super::VALUES;
 use super::replay::NUMBER_MAX;

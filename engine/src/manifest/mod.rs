@@ -1,8 +1,8 @@
 //! The manifest: a log of edits to the set of files that make up the tree, like RocksDB's MANIFEST.
 //!
 //! A manifest file starts with a *base*, which describes the whole state, and continues with
-//! appended edits. See `docs/format/manifest.md`. Each flush, and each part of a compaction, makes
-//! one edit, in this order (invariant E7):
+//! appended edits. `replay` and `edit` have the layout. Each flush, and each part of a compaction,
+//! makes one edit, in this order (invariant E7):
 //!
 //! 1. Sync the new files and their directory.
 //! 2. Append the edit, and sync it.

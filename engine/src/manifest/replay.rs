@@ -15,6 +15,10 @@
 //! itself, because the second of two unsynced writes may survive a power cut without the first. A
 //! *marker*, a record with only such a statement, is written after every synced edit, so corruption
 //! of the last edit is detected too.
+//!
+//! One case is misjudged: a power cut loses the last marker, and the synced edit before it is also
+//! damaged. That edit is taken for a torn write. The entries of a flush are then replayed from the
+//! WAL. Opening fails if the WAL has dropped them, or if a compaction has deleted its inputs.
 
 use std::path::Path;
 

@@ -2,8 +2,7 @@
 //!
 //! A table is like an SST file in RocksDB. It holds *cells* (versions of keys), sorted by keyspace
 //! and key ascending, and then by log index descending. It is written sequentially, synced and
-//! never changed, and a manifest edit then makes it visible. `docs/format/table.md` specifies the
-//! format.
+//! never changed, and a manifest edit then makes it visible.
 //!
 //! ```text
 //! | header | block | block | ... | filter | block index | properties | footer |

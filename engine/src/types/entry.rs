@@ -10,6 +10,9 @@
 //! | kind | 0     | database | slot | 0      | time_ms  | seed   | term   | command |
 //! +------+-------+----------+------+--------+----------+--------+--------+---------+
 //! ```
+//!
+//! The kinds below 16 belong to the engine, and the others to state machines. The rounds of a Raft
+//! group use 22 and 23, and the requests of the library 32 to 38.
 
 use crate::types::bytes::Bytes;
 use crate::types::keyspace_entry::{self, Decoded, Ingest, IngestSource};
@@ -33,9 +36,9 @@ impl EntryKind {
     pub const NOOP: EntryKind = EntryKind(0);
     /// An encoded [`Batch`](crate::Batch).
     pub const BATCH: EntryKind = EntryKind(1);
-    /// Creates, renames, fills or drops keyspaces. See `docs/format/entry.md`.
+    /// Creates, renames, fills or drops keyspaces.
     pub const KEYSPACE: EntryKind = EntryKind(2);
-    /// Changes the membership of the replication group. See `docs/format/entry.md`.
+    /// Changes the membership of the replication group.
     pub const MEMBERSHIP: EntryKind = EntryKind(3);
     /// Some bytes of a large entry, which a later `JOIN` entry executes.
     pub const FRAGMENT: EntryKind = EntryKind(4);

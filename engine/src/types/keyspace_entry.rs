@@ -9,7 +9,15 @@
 //!
 //! Tag 1 creates a keyspace. Its number field is 0, because the engine assigns the number when it
 //! applies the entry. Tag 2 drops a keyspace, and its name is empty. Tag 3 is a [`Renaming`], and
-//! tag 4 an [`Ingest`]. See `docs/format/entry.md`.
+//! tag 4 an [`Ingest`].
+//!
+//! ```text
+//! renaming  | 3 | keyspace (4) | len (1) | present name | len (1) | new name | a second item? |
+//! ingest    | 4 | staging keyspace, or 0 (4) | len (4) | ranges | manifest edit, if 0 |
+//! ```
+//!
+//! Ingested tables are written before their entry has an index. Every log index in their cells and
+//! in that edit is therefore 0, and stands for the index of the entry.
 
 use crate::types::keyspace::{KEYSPACE_NAME_LEN_MAX, bare, check_name};
 use crate::{

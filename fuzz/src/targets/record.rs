@@ -87,7 +87,7 @@ fn segment_header(bytes: &[u8]) {
     let path = Path::new("0000000000000001.segment");
     let Ok(Some(header)) = SegmentHeader::decode(bytes, path) else { return };
 
-    // Encode the header by hand, as in `docs/format/log.md`, up to its checksum at offset 60.
+    // Encode the header by hand, as in `wal/src/format/mod.rs`, up to its checksum at offset 60.
     let state: u16 = if header.in_use { 2 } else { 1 };
     let mut expected = b"SLSG".to_vec();
     expected.extend(1_u16.to_le_bytes());

@@ -1,7 +1,12 @@
 //! The messages that the members of a group exchange, and their encoding.
 //!
 //! Every message starts with the group id (8 bytes) and a kind (1 byte). All integers are
-//! little-endian. `docs/format/peer-protocol.md` describes the fields of each kind.
+//! little-endian. Its fields follow, and have 8 bytes unless `encode` gives them fewer. A byte
+//! string follows its length (4 bytes).
+//!
+//! So that no write runs twice, a follower never repeats a `Forward` whose reply is missing. It
+//! sends a query instead. The leader then repeats its reply, or refuses a proposal that has not
+//! arrived and drops it if it arrives later. Only after that refusal are the writes sent again.
 
 use std::ops::RangeInclusive;
 

@@ -40,7 +40,7 @@ pub(crate) fn parse_role_change(args: Args<'_>) -> Result<RoleChange> {
 }
 
 /// `FOLLOW HELLO | FROM | COPY | LEAVE`, which a replica sends to its primary. See
-/// `docs/format/replication-stream.md`.
+/// `replicaof/frame.rs`.
 pub(crate) fn follow(
     feature: &Replicaof,
     context: &mut Context<'_>,

@@ -1,4 +1,4 @@
-//! Encodes the frames of the replication stream. See `docs/format/replication-stream.md`.
+//! Encodes the frames of the replication stream.
 //!
 //! ```text
 //! 0        4      5          8       12
@@ -6,6 +6,20 @@
 //! | length | kind | reserved | crc   | body |
 //! +--------+------+----------+-------+------+
 //! ```
+//!
+//! `crc` is the CRC-32 of the rest of the frame. A connection starts in the Redis protocol, with
+//! these requests of the replica, and carries frames after `+FULLSYNC` or `+STREAM`:
+//!
+//! ```text
+//! FOLLOW HELLO version run-id                           lines with path, first, last and history
+//! FOLLOW COPY version node                              +FULLSYNC, then a checkpoint
+//! FOLLOW FROM version node port index timeline [host]   +STREAM, then the entries from index on
+//! FOLLOW LEAVE version node                             +OK
+//! ```
+//!
+//! `timeline` is that of the entry before `index`. A replica that finds its own run id in a path
+//! would close a cycle, and refuses to follow. Broadcasts are not kept for a disconnected replica,
+//! so it ends its clients' subscriptions whenever a stream starts or breaks, or the path is resent.
 
 use strandline_engine::Index;
 use strandline_replication::FileOffer;

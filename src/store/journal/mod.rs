@@ -3,7 +3,7 @@
 //! The WAL writes only whole blocks, so it keeps such writes in the process's memory until the next
 //! sync. The *journal* copies each of them to a file with an ordinary `write`, which puts it into
 //! the kernel's page cache. These files are never synced. Recovery appends to the WAL those entries
-//! of the journal that directly follow its end. See `docs/format/library.md`.
+//! of the journal that directly follow its end.
 //!
 //! # Writing
 //!
@@ -17,6 +17,13 @@
 //! ```text
 //! after entry 7:  | entry 5 | entry 7 | end |  stale bytes of an earlier use ...
 //! after entry 8:  | entry 5 | entry 7 | entry 8 | end |  ...
+//! ```
+//!
+//! A record has these fields. Every entry up to `applied` was already in the journal or durable in
+//! the WAL, and `previous` is the entry that was written to the same pair just before:
+//!
+//! ```text
+//! | salt (4) | crc32 (4) | length (4) | index (8) | applied (8) | previous (8) | entry |
 //! ```
 //!
 //! An entry is recorded before the engine may apply it, and the engine applies entries in order.

@@ -14,11 +14,12 @@
 //!
 //! A **closing footer** is written into the active segment on a clean close. It has no index and
 //! implies no later segment. It proves that the records before its `end` were durable, which stays
-//! true when the log is opened again and grows.
+//! true when the log is opened again and grows. A Raft replica writes none, because it can fetch
+//! destroyed records from a peer, and this proof would keep its log from opening.
 //!
 //! After a truncation, a footer may list LSNs that no longer belong to its segment, because only
 //! the next header defines where the segment ends. Its other entries stay correct, since a durable
-//! block is never rewritten during one use of a file. See `docs/format/log.md`.
+//! block is never rewritten during one use of a file.
 //!
 //! Segment files are recycled. One *use* of a file lasts from one segment header to the next, and
 //! is identified by the sequence number in that header.

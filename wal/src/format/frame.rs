@@ -4,7 +4,7 @@
 //! records, and zeros up to the next block. The header records the group's location (`sequence`,
 //! `offset`), its records (`first`, `count`), the durable LSN when it was sealed (`durable`) and a
 //! hash of all earlier groups (`chain`). Together they expose stale groups in a recycled segment,
-//! misdirected writes and gaps. See `docs/format/log.md`.
+//! misdirected writes and gaps.
 
 use std::path::Path;
 

@@ -10,8 +10,7 @@
 //! +----------------------+---------+---------+-----+---------+--------------------+
 //! ```
 //!
-//! The payload itself stays contiguous, and shorter payloads have no table. See
-//! `docs/format/log.md`.
+//! The payload itself stays contiguous, and shorter payloads have no table.
 
 use crate::format::record::DecodeError;
 

@@ -9,7 +9,7 @@
 //!
 //! `length` is the size of the payload. The checksum (CRC-32, IEEE) covers the length, the kind,
 //! the form, the reserved bytes and the payload, in that order. For a large payload in the log, it
-//! covers a [table of checksums](super::parts) instead of the payload. See `docs/format/log.md`.
+//! covers a [table of checksums](super::parts) instead of the payload.
 
 use crc32fast::Hasher;
 use strandline_disk::canary;

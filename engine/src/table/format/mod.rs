@@ -1,5 +1,6 @@
-//! Encoding and decoding of the sections of a table file. `docs/format/table.md` is the
-//! specification.
+//! Encoding and decoding of the sections of a table file. Each module has the layout of its
+//! section. Numbers are little-endian, except the number of the keyspace at the start of a full
+//! key, which is big-endian so that keys sort by it.
 
 pub(crate) mod block;
 pub(crate) mod corruption;

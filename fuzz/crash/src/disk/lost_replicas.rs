@@ -19,7 +19,7 @@ use super::report::Finding;
 use super::workload::{Counts, WRITERS};
 use crate::FailureKind;
 
-/// See `docs/format/hard-state.md`.
+/// See `docs/format/directory.md`.
 const HARD_STATE: &str = "hard-state";
 
 /// Returns a finding that names each node that has acknowledged one of the writes `synced`, and

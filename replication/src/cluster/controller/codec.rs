@@ -1,4 +1,4 @@
-//! Encodes the controller's messages and its file. See `docs/format/cluster-map.md`.
+//! Encodes the controller's messages and its file.
 //!
 //! ```text
 //! 0          4         6          10
@@ -6,6 +6,9 @@
 //! | checksum | version | body len | body, in postcard  |
 //! +----------+---------+----------+--------------------+
 //! ```
+//!
+//! The checksum is a CRC-32 of the rest. Postcard stores no names, so the order of the fields and
+//! variants of every type in a body is part of the format.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

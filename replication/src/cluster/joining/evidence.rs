@@ -271,7 +271,7 @@ impl PeerPositions {
         known.filter(|(reporter, _)| *reporter != run_id).copied().collect()
     }
 
-    /// Encodes the positions as a record of `docs/format/cluster-map.md`.
+    /// Encodes the positions as a record of `controller/codec.rs`.
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(self)
     }
@@ -345,7 +345,7 @@ impl Starts {
         Some(format!("at a start, {subject} {}, but it had reached {}", found.index, seen.index))
     }
 
-    /// Encodes the starts as a record of `docs/format/cluster-map.md`.
+    /// Encodes the starts as a record of `controller/codec.rs`.
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(self)
     }

@@ -302,7 +302,7 @@ impl Call {
         answered.run_id == self.from.run_id || canary!("cluster/call-back-unchecked")
     }
 
-    /// Encodes the call as a record of `docs/format/cluster-map.md`.
+    /// Encodes the call as a record of `controller/codec.rs`.
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(self)
     }
@@ -320,7 +320,7 @@ impl Call {
 }
 
 impl Answer {
-    /// Encodes the answer as a record of `docs/format/cluster-map.md`.
+    /// Encodes the answer as a record of `controller/codec.rs`.
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(self)
     }

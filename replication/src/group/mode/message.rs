@@ -4,7 +4,7 @@
 //! leader uses the members' reports to route around cut links, and to learn that all of them know a
 //! new commit rule.
 //!
-//! `docs/format/peer-protocol.md` describes the fields of each kind.
+//! They are the kinds 16 to 19 of `group/message.rs`.
 
 use std::ops::RangeInclusive;
 

@@ -6,6 +6,12 @@
 //! That state consists of the terms of the log and the membership, as of the last applied entry.
 //! Only entries change it, so it is identical on all replicas at the same index. It is saved in the
 //! manifest with every flush, in front of the user's state, and is sent with every snapshot.
+//!
+//! ```text
+//! state       | version (1) | flags (1) | count (4) | terms | membership | former membership? |
+//! term        | first index (8) | term (8) | mark (8) |
+//! membership  | members (2) | outgoing (2) | role (1) and id (8) of each | outgoing ids (8 each) |
+//! ```
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -7,8 +7,8 @@
 //! +-------+---------+------+----------+----------+----------+------+----+-------+------+------+
 //! ```
 //!
-//! The checksum covers all bytes except itself. `docs/format/message.md` lists the fields and
-//! limits. The decoder allocates in proportion to the bytes that it was given, never to a declared
+//! The checksum covers all bytes except itself. The table in `layouts!` lists the fields of each
+//! kind. The decoder allocates in proportion to the bytes that it was given, never to a declared
 //! length.
 
 use bytes::Bytes;

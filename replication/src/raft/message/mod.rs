@@ -154,8 +154,8 @@ pub enum Body {
         /// The term of the entry at `committed`.
         committed_term: Term,
         /// The latest term in which the voter may have acknowledged entries that it has lost, or 0.
-        /// The vote then counts only for a candidate that must have those entries. "Votes while
-        /// recovering" in `docs/format/hard-state.md` gives the two cases.
+        /// The vote then counts only for a candidate that must have those entries. Rule 1 in
+        /// `raft/recovery/rejoin.rs` gives the two cases.
         lost_in: Term,
         /// The incarnation in the request. A vote for an earlier incarnation was granted for
         /// another log.

@@ -51,7 +51,8 @@ use crate::{Result, Term};
 /// elections that the seed never heard of.
 pub(crate) const SEED_TERM_GAP: u64 = 1_000_000;
 
-/// The name of the file in the group's directory. `docs/format/hard-state.md` has its format.
+/// The name of the file in the group's directory. It holds `SLCP`, a version (4 bytes), the index,
+/// term and mark of an entry (8 bytes each), and a CRC-32 of those bytes.
 pub const COMMIT_POINT_FILE: &str = "commit-point";
 const MAGIC: [u8; 4] = *b"SLCP";
 const VERSION: u32 = 1;

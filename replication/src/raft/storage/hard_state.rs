@@ -2,15 +2,20 @@
 //!
 //! The file has two slots, which share no sector. A save writes the state to one slot, syncs it,
 //! and then does the same with the other. A crash can therefore tear only one slot. Once the save
-//! has returned, either slot alone holds the state, so a corrupt slot loses no vote. The format is
-//! described in `docs/format/hard-state.md`.
+//! has returned, either slot alone holds the state, so a corrupt slot loses no vote.
 //!
 //! ```text
 //! 0                       4096                    8192
 //! +-----------------------+-----------------------+
 //! | slot 0, sequence 2k   | slot 1, sequence 2k+1 |
 //! +-----------------------+-----------------------+
+//!
+//! slot: | SLHS | version (2) | recovery status (1) | flags (1) | sequence | cluster | id | term |
+//!       | vote | open count | committed | committed in | lost in | directory | crc32 (4) |
 //! ```
+//!
+//! Numbers are little-endian, and have 8 bytes unless a size is given. The valid slot with the
+//! higher sequence number is current.
 //!
 //! After a failed write or sync the content of the file is unknown, and the replica stops.
 //!

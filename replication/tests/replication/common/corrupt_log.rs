@@ -2,7 +2,7 @@
 //!
 //! A *group* here is the records of one group commit, and a *marker* is a group without records.
 //! Each starts at a block of 4,096 bytes, and block 0 is the segment's header. The offsets are
-//! those of `docs/format/log.md`. Test segments normally have 64 KiB.
+//! those of `wal/src/format/mod.rs`. Test segments normally have 64 KiB.
 
 use std::ops::Range;
 use std::path::PathBuf;

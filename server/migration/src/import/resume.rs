@@ -8,7 +8,7 @@
 //! So that a new process can resume too, an import keeps a *marker* key in the destination until it
 //! ends. The marker says that the keys belong to an unfinished import, and from which source they
 //! are. `FLUSHALL` removes it together with them. An export writes no marker, because its target
-//! must be fit for use at any moment. `docs/format/import-marker.md` describes the marker.
+//! must be fit for use at any moment. `docs/format/export-stream.md` describes the marker.
 
 use std::hash::{BuildHasher, RandomState};
 

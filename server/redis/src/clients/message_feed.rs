@@ -2,7 +2,17 @@
 //!
 //! Everything that the replica delivers at once becomes one *batch* of [`Notice`]s. The batches of
 //! a feed are numbered, and stay queued until the follower has acknowledged them. A feed that would
-//! miss anything ends instead. See `docs/format/peer-protocol.md` for the encoding.
+//! miss anything ends instead.
+//!
+//! A notice is a tag (1 byte) and its fields. Numbers are varints, and strings follow their length.
+//!
+//! Two notices keep the events of a key in order while move 7, say, takes its slot from group A to
+//! group B. B's feed names A and the move before any event of that slot, and the receiver pauses it
+//! there. It resumes once A's feed has listed its slots as of move 7 or later.
+//!
+//! A *mark* lets the receiver change to another replica without losing or repeating a message. It
+//! is in the group's log, and so at the same place in both feeds. The receiver delivers the old
+//! feed up to the mark, and the new one from there on.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, Weak};

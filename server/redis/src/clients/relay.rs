@@ -1,8 +1,8 @@
 //! Passes what a group reports to its [`Tracking`] table on to the tables of other nodes.
 //!
 //! A proxy has tracking clients for groups that have no replica on its node. It opens a [`Relay`] on
-//! a node that has one, and applies each batch of notices to its own table. See
-//! `docs/format/peer-protocol.md` for the encoding.
+//! a node that has one, and applies each batch of notices to its own table. A notice is a tag
+//! (1 byte) and its fields. A client is a varint, and a key follows its length as a varint.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};

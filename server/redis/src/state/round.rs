@@ -5,8 +5,9 @@
 //! ```
 //!
 //! A change is a tag (1 byte) followed by its fields, in the order in which [`Change`] lists them.
-//! Numbers are in LEB128, and a string is preceded by its length. `docs/format/server.md` has the
-//! details.
+//! Numbers are in LEB128, and a string is preceded by its length. Rounds are numbered from 1
+//! without gaps, and a store stops at a gap, at another version and at an unknown tag. A row
+//! appears only once in a round, with its last value.
 
 use strandline_engine::{KeyspaceId, Result};
 use strandline_replication::Request;

@@ -1,5 +1,5 @@
 //! The file in which a node without the setting `join` remembers its name, and what it was told before
-//! it had a cluster. See `docs/format/joining.md`.
+//! it had a cluster. See `docs/format/directory.md`.
 
 use std::fs::File;
 use std::io;
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn the_documented_file_is_read_and_other_versions_are_refused() {
-        let page = include_str!("../../../../docs/format/joining.md");
+        let page = include_str!("../../../../docs/format/directory.md");
         let text = page.split("```json\n").nth(1).unwrap().split("```").next().unwrap();
         let membership = decode(text.as_bytes()).unwrap();
         assert_eq!(membership.slots.len(), 5461);

@@ -1,7 +1,14 @@
 //! The file that holds a standalone server's timeline history and its primary.
 //!
-//! The file is replaced atomically, so after a crash it has either the old or the new content. See
-//! `docs/format/replication-state.md`.
+//! The file is replaced atomically, so after a crash it has either the old or the new content.
+//!
+//! ```text
+//! | SLST | version (2) | flags (1) | 0 (1) | crc32 (4) | port (2) | 0 (2) | node (16) |
+//! | full sync (8) | host | setting | password | user | count (4) | id (16), first index (8) ... |
+//! ```
+//!
+//! A text follows its length (4 bytes). The checksum covers the whole file, with its own field set
+//! to zero.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -9,6 +9,9 @@
 //! The head holds the ID of the first entry, and every scan starts there or later. A stream that is
 //! used as a queue therefore steps over each tombstone at most once, when that ID advances. A
 //! large trim only advances the ID, and leaves the rows to the [garbage](super::garbage) collector.
+//!
+//! If `XSETID` lowers the last ID of an empty stream, new entries could get the keys of such rows.
+//! The *generation* then increases, to keep them apart.
 
 mod groups;
 
