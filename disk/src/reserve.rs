@@ -43,8 +43,6 @@
 //! A *move* copies data before it deletes the original, as the server does when it moves hash slots
 //! between groups. A move may use only the surplus. While it runs, a part of the required space is
 //! *lent* to other writes, as `Reserve::admit_move` explains.
-//!
-//! See `docs/internals/disk-reserve.md`.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};

@@ -19,7 +19,7 @@
 //! | `table`, `memtable` | sorted data on disk and in memory |
 //! | `types` | keys, batches, entries and keyspaces |
 //!
-//! `docs/glossary.md` defines the terms, and `docs/internals/invariants.md` lists the invariants
+//! `docs/internals/invariants.md` defines terms such as *cell* and *view*, and lists the invariants
 //! that comments cite by number, such as E5. A branch under `canary!` is a deliberate bug, which is
 //! switched on only to check that the tests detect it.
 

@@ -3,7 +3,7 @@
 //! The disk's [`Reserve`] decides when the disk counts as full, which is before it really is. From
 //! then on, entries that may add data are refused. All others, such as deletions, are accepted.
 //! They are flushed at once, because only then can the WAL be trimmed, and compaction free the
-//! space of what they deleted. See `docs/internals/disk-reserve.md`.
+//! space of what they deleted.
 //!
 //! The *reserve* is the space that the stores in one directory keep free for flushes and
 //! compactions. Each store registers its sizes with it when it opens, and calls `check_space`

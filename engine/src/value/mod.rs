@@ -20,7 +20,7 @@
 //! Views and checkpoints hold a version, so they need nothing else.
 //!
 //! The idea is from Lu et al., *WiscKey*, FAST 2016, section 3.2.
-//! `docs/internals/decisions/storage.md` explains how this design differs from a value log.
+//! `docs/internals/decisions.md` explains how this design differs from a value log.
 
 pub(crate) mod file;
 pub(crate) mod garbage;

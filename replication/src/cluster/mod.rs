@@ -14,7 +14,7 @@
 //!
 //! A [`Controller`] is one node's part in this. It has no clock, thread or socket. The `node` crate
 //! drives it with TCP and UDP, and the simulator drives it with a virtual network.
-//! `docs/internals/cluster-map.md` explains the rules. A node gets its first map by [`joining`].
+//! The module `controller` explains the rules. A node gets its first map by [`joining`].
 
 mod change;
 mod controller;

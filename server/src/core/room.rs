@@ -46,7 +46,6 @@ impl Core {
     }
 
     /// Returns the room that is left beyond `need` bytes. If there is none, it starts to make some.
-    /// See `docs/internals/disk-reserve.md`.
     pub(crate) fn room_beyond(&self, need: u64) -> Option<u64> {
         let stores = self.stores();
         let reserve = stores.iter().find_map(|store| store.engine().reserve());

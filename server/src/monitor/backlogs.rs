@@ -2,7 +2,7 @@
 //!
 //! Each [`Reading`] has a number that changes whenever work is done. Only that number decides about
 //! an alert, so work that hangs without an error is noticed too. The readings wait for no disk and
-//! for no thread that does the work. `docs/internals/backlogs.md` describes each backlog.
+//! for no thread that does the work. `docs/internals/architecture.md` describes each backlog.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

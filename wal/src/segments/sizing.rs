@@ -15,7 +15,7 @@
 //! default they are 256 KiB, 1 MiB, 4 MiB, 16 MiB, 64 MiB and 144 MiB.
 //!
 //! The `SegmentPool` reports the writes and the time, and carries out a resize whenever `target`
-//! differs from `size`. See `docs/internals/decisions/storage.md`.
+//! differs from `size`. See `docs/internals/decisions.md`.
 
 use std::time::Duration;
 

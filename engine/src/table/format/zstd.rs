@@ -15,7 +15,7 @@ mod backend {
     use zstd_safe::{CCtx, DCtx, compress_bound, get_error_name};
 
     /// The fastest level that also encodes literals with fewer bits, which is most of what zstd
-    /// gains over LZ4. `docs/internals/decisions/storage.md` compares the levels.
+    /// gains over LZ4. Level 3 gains little more.
     const LEVEL: i32 = 1;
 
     thread_local! {

@@ -5,7 +5,7 @@
 //! calls on the peer port. A call is one request and one answer. The thread ends when the node has
 //! founded a cluster or has been admitted to one, and hands the port to the [`Node`].
 //!
-//! `docs/internals/joining.md` explains the rules.
+//! The module `cluster::joining` of the replication crate has the rules.
 
 mod directory;
 mod single_servers;

@@ -8,7 +8,7 @@
 //! Changed certificate files take effect at the next handshake, without a restart.
 //!
 //! The cryptography needs no C compiler, but it needs a processor from about the last ten years.
-//! See `docs/internals/decisions/dependencies.md`.
+//! See `docs/internals/decisions.md`.
 
 mod certificates;
 mod expiry;

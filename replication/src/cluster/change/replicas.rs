@@ -2,7 +2,7 @@
 //! A *placement* says that a node should have a replica of a group, and names the replica's id. An
 //! empty directory on that node must *bind* the placement to itself before it takes part in Raft.
 //! Each id is given to only one directory, so a node that has lost its disk cannot vote a second
-//! time under its old id. See `docs/internals/replica-identity.md`.
+//! time under its old id. See `raft/replica/identity.rs`.
 
 use std::collections::BTreeMap;
 

@@ -25,7 +25,7 @@
 //! | `evidence` | what makes a member stop serving: a second cluster, a rollback or a clone |
 //! | `locations` | where a member dials a peer that has moved |
 //!
-//! Nothing here uses a clock, a thread or a socket. `docs/internals/joining.md` has the reasoning.
+//! Nothing here uses a clock, a thread or a socket.
 
 mod admission;
 mod evidence;

@@ -5,7 +5,7 @@
 //! to other groups, as in a sharded database. To *gather* a prefix is to move them back.
 //!
 //! The map holds the stage that the operator wants for each rule, and the home's log decides when
-//! the rule reaches it. `docs/internals/spreading.md` explains the stages.
+//! the rule reaches it. [`RuleStage`] explains the stages.
 //!
 //! ```text
 //!  Trial ---> Relocating ---> Apart <---> Returning

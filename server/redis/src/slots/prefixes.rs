@@ -2,7 +2,7 @@
 //!
 //! A database that is not sharded keeps its keys in slot 0 of one group, its *home*. A *rule* gives
 //! the keys with one prefix a *block* of 1,024 slots, which can then move to other groups.
-//! `docs/internals/spreading.md` describes the stages of a rule.
+//! `cluster/map/rules.rs` in the replication crate describes the stages of a rule.
 //!
 //! The cluster map holds the stage that the operator wants. The home enters it only when that is
 //! safe:

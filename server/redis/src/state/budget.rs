@@ -3,7 +3,7 @@
 //! Work is counted in *work units*, of which one takes about a nanosecond. Reading and writing rows
 //! charges them, so a handler need do that only for a loop that touches no row and is not linear in
 //! its arguments. Each charge also looks at the request's [`KillSwitch`].
-//! `docs/internals/bounded-work.md` lists the loops.
+//! `docs/internals/architecture.md` says what a command must charge.
 //!
 //! Only the leader executes writes, so these limits are its own policy and no part of the log
 //! format.

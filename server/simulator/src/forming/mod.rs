@@ -11,7 +11,7 @@
 //! nodes had an address that is now in the list.
 //!
 //! A simulated operator makes mistakes for a while, and afterwards does only what the nodes ask
-//! for. `docs/internals/joining.md` describes the protocol.
+//! for. The module `cluster::joining` of the replication crate describes the protocol.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -193,7 +193,7 @@ fn the_status_and_the_metrics_list_every_backlog() {
 
     let status: Value = serde_json::from_str(&get(http, "/status.json", "").1).unwrap();
     let backlogs = status["nodes"][0]["report"]["backlogs"].as_array().unwrap();
-    let table = include_str!("../../../../docs/internals/backlogs.md");
+    let table = include_str!("../../../../docs/internals/architecture.md");
     for name in backlogs.iter().map(|backlog| backlog["name"].as_str().unwrap()) {
         assert!(table.contains(&format!("| `{name}` |")), "{name} is not documented");
         assert!(metrics.contains(&format!("backlog=\"{name}\"")), "{name} has no metric");
