@@ -134,3 +134,23 @@ pub use strandline_engine::{CachePriority, Compression};
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
+
+/// Compiles and runs the code in the guide to a local store.
+#[cfg(all(doctest, feature = "backup", feature = "typed"))]
+#[doc = include_str!("../docs/library/embedding.md")]
+struct EmbeddingGuide;
+
+/// Compiles and runs the code in the guide to a replicated store.
+#[cfg(all(doctest, feature = "replicated"))]
+#[doc = include_str!("../docs/library/embedding-replicated.md")]
+struct ReplicationGuide;
+
+/// Compiles the code in the operating guide.
+#[cfg(all(doctest, feature = "backup"))]
+#[doc = include_str!("../docs/library/operating.md")]
+struct OperatingGuide;
+
+/// Runs the cluster test in the guide to testing a state machine.
+#[cfg(all(doctest, feature = "simulation"))]
+#[doc = include_str!("../docs/library/testing-machines.md")]
+struct TestingGuide;
