@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn the_guide_lists_the_commands_that_run_on_all_nodes_or_are_refused() {
-        let guide = include_str!("../../../docs/server/proxy.md");
+        let guide = include_str!("../../../docs/server/scaling.md");
         let rows = SCOPES.iter().filter(|(.., scope)| matches!(scope, AllNodes | Refused(_)));
         for name in rows.flat_map(|(names, ..)| names.iter()) {
             assert!(guide.contains(&format!("`{}", name.to_uppercase())), "{name} is not listed");

@@ -339,7 +339,7 @@ mod tests {
 
     #[test]
     fn each_check_has_advice_and_is_documented() {
-        let guide = include_str!("../../../docs/server/alerts.md");
+        let guide = include_str!("../../../docs/server/monitoring.md");
         for check in CHECKS {
             let event = Event::CheckFailed { node: 1, check: check.into(), reason: String::new() };
             assert!(

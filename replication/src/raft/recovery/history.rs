@@ -97,7 +97,8 @@ impl fmt::Display for Conflict {
             out,
             "; node {own} keeps its copy, which is committed up to entry {committed}; a node was \
              probably rolled back, and each history can have acknowledged writes that the other \
-             lacks; delete no directory, and follow \"Two histories exist\" in the recovery guide"
+             lacks; delete no directory, and follow \"Two histories exist\" in the \
+             troubleshooting guide"
         )
     }
 }

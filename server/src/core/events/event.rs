@@ -11,7 +11,7 @@ pub(crate) const RIVAL_WRITES: &str = "another server writes";
 const CRITICAL_CHECKS: [&str; 5] =
     ["diverged", "hung-disk", "min-in-sync", "min-replicas-to-write", "read-only"];
 
-/// A change that an operator may want to know about. `docs/server/alerts.md` lists the JSON fields.
+/// A change that an operator may want to know about. `docs/server/monitoring.md` lists the alerts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "the fields have the same meaning in every variant")]
@@ -422,7 +422,7 @@ impl Event {
             Event::NodeFenced { .. } => {
                 "Keep its directory, which may have writes that the cluster lacks. Unless it only \
                  needs a newer release, start all other nodes and ask each for its status. Follow \
-                 their advice first, and then \"A node is fenced\" in the recovery guide."
+                 their advice first, and then \"A node is fenced\" in the troubleshooting guide."
             }
             Event::HistoriesDiverged { .. } => {
                 "Stop the clients, and ignore the advice for other problems. Keep one of the two nodes \
