@@ -22,5 +22,7 @@ class Readme(unittest.TestCase):
                 with self.subTest(page=page, example=number), tempfile.TemporaryDirectory() as directory:
                     pathlib.Path(directory, "example.py").write_text(code, encoding="utf-8")
                     command = [sys.executable, "example.py"]
-                    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=EXAMPLE_MAX_S)
+                    done = subprocess.run(
+                        command, check=False, cwd=directory, capture_output=True, text=True, timeout=EXAMPLE_MAX_S
+                    )
                     self.assertEqual(done.returncode, 0, f"{code}\n{done.stderr}")
