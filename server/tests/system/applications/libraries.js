@@ -52,7 +52,8 @@ const checks = {
   },
 
   async "connect-redis"() {
-    const { RedisStore } = require("connect-redis");
+    // The package exports only to `import`, which ignores NODE_PATH.
+    const { RedisStore } = require(`${process.env.NODE_PATH}/connect-redis/dist/connect-redis.js`);
     const client = await require("redis").createClient({ url }).on("error", fail).connect();
     const store = new RedisStore({ client, prefix: "sess:express:" });
     const app = require("express")()

@@ -45,7 +45,7 @@ APPLICATIONS |= {
     name: (f"libraries.py {name}", [PYTHON, "-c", f"import {name}"])
     for name in ("dramatiq", "arq", "huey", "limits", "flask_session", "channels_redis")
 } | {
-    name: (f"libraries.js {name}", ["node", "-e", f"require.resolve('{name}')"])
+    name: (f"libraries.js {name}", ["node", "-e", f"fs.statSync(process.env.NODE_PATH + '/{name}')"])
     for name in ("bee-queue", "ioredis", "connect-redis", "@socket.io/redis-adapter", "rate-limiter-flexible",
                  "@keyv/redis")
 }
