@@ -23,7 +23,7 @@ pub(crate) fn noise(len: usize) -> Vec<u8> {
 /// boundary, with the magic `SLGR`.
 fn group_of(segment: &[u8], key: &str) -> Option<u64> {
     let has_key = |block: &[u8]| block[..200].windows(key.len()).any(|word| word == key.as_bytes());
-    let mut blocks = segment.chunks_exact(BLOCK_LEN);
+    let mut blocks = segment.as_chunks::<BLOCK_LEN>().0.iter();
     let number = blocks.position(|block| block.starts_with(b"SLGR") && has_key(block))?;
     Some((number * BLOCK_LEN) as u64)
 }
