@@ -1,4 +1,5 @@
-//! Opens the stores and the backups in `tests/testdata/releases/`, which those versions wrote.
+//! Opens the stores and the backups in `tests/testdata/releases/`. There is one archive for each
+//! cluster version, which a program of that version wrote.
 //!
 //! The files are never regenerated once their version is released. A test that fails here means
 //! that users could not upgrade. Each store has the same data in tables and in the log. The local
@@ -11,6 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use strandline::backup::{self, Point, Progress, Target};
 use strandline::{Db, Durability, Keyspace, Options, replicated};
+use strandline_replication::cluster::ClusterVersion;
 use tempfile::TempDir;
 
 use crate::cluster::Cluster;
@@ -182,7 +184,7 @@ fn fill(db: &Db, target: &Target) {
 #[test]
 #[ignore = "writes the archive of this version if it is missing"]
 fn write_missing() {
-    let archive = testdata().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));
+    let archive = testdata().join(format!("version-{}.tar.gz", ClusterVersion::NEWEST.0));
     if archive.exists() {
         return;
     }

@@ -1,4 +1,5 @@
-//! Opens the data directories and the backups in `testdata/VERSION/`, which that version wrote.
+//! Opens the data directories and the backups in `testdata/version-N/`, which a program of cluster
+//! version N wrote.
 //!
 //! The files are never regenerated once their version is released. A test that fails here means
 //! that users could not upgrade. Each file is a compressed archive, because most of a WAL segment is
@@ -25,12 +26,15 @@ use crate::common::process::{
 const STANDALONE: &str = "standalone.tar.gz";
 const CLUSTER_NODE: &str = "cluster-node.tar.gz";
 const BACKUP: &str = "backup.tar.gz";
+const PAIR: &str = "primary-and-replica.tar.gz";
+const SOLE_MASTER: &str = "sole-master.tar.gz";
 const SPREAD_CLUSTER: &str = "spread-cluster.tar.gz";
 const SPREAD_BACKUP: &str = "spread-backup.tar.gz";
 
 /// A restarted node calls the ports in its kept map, so they must not be those of another test.
 const KEPT_PORTS: [u16; 3] = [9871, 9872, 9873];
 const KEPT_PEER_PORTS: [u16; 3] = [9881, 9882, 9883];
+const KEPT_PRIMARY_PORT: u16 = 9874;
 
 const PREFIXES: [&str; 2] = ["table", "log"];
 
@@ -66,19 +70,25 @@ fn expand(text: &str, prefix: &str) -> String {
     text.replace('@', prefix).replace("MANY", &many.join(" "))
 }
 
-fn testdata() -> PathBuf {
+pub(super) fn testdata() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata")
 }
 
-/// Returns the archive with this name of every version.
-fn archives(name: &str) -> Vec<PathBuf> {
+/// Returns the directory for the archives that this program writes.
+pub(super) fn version_dir() -> PathBuf {
+    testdata().join(format!("version-{}", ClusterVersion::NEWEST.0))
+}
+
+/// Returns the archive with this name of every version that has one.
+pub(super) fn archives(name: &str) -> Vec<PathBuf> {
     let versions = std::fs::read_dir(testdata()).unwrap();
-    let archives: Vec<_> = versions.map(|version| version.unwrap().path().join(name)).collect();
+    let archives = versions.map(|version| version.unwrap().path().join(name));
+    let archives: Vec<_> = archives.filter(|archive| archive.exists()).collect();
     assert!(!archives.is_empty());
     archives
 }
 
-fn unpack(archive: &Path, dir: &Path) {
+pub(super) fn unpack(archive: &Path, dir: &Path) {
     std::fs::create_dir(dir).unwrap();
     let mut tar = clean_command("tar");
     assert!(tar.arg("-xzf").arg(archive).arg("-C").arg(dir).status().unwrap().success());
@@ -94,6 +104,11 @@ fn standalone_flags(port: u16, _peer_port: u16) -> String {
 /// The only node of a sharded cluster.
 fn cluster_flags(port: u16, peer_port: u16) -> String {
     format!("--port {port} --cluster-enabled yes --join 127.0.0.1:{port}@{peer_port}")
+}
+
+/// A node that gets its slots by commands, as in Redis.
+fn sole_master_flags(port: u16, peer_port: u16) -> String {
+    format!("--port {port} --cluster-enabled yes --cluster-port {peer_port}")
 }
 
 fn await_writable(node: &Node) {
@@ -142,6 +157,33 @@ fn the_directory_of_a_standalone_server_is_opened() {
 fn the_directory_of_a_cluster_node_is_opened() {
     for archive in archives(CLUSTER_NODE) {
         check(|dir| unpack(&archive, &dir.0), cluster_flags);
+    }
+}
+
+#[test]
+fn the_directory_of_a_node_without_a_list_of_peers_is_opened() {
+    for archive in archives(SOLE_MASTER) {
+        check(|dir| unpack(&archive, &dir.0), sole_master_flags);
+    }
+}
+
+#[test]
+fn the_directories_of_a_primary_and_its_replica_are_opened() {
+    for archive in archives(PAIR) {
+        let pair = Directory::new();
+        unpack(&archive, &pair.0);
+        let [primary, replica] = ["primary", "replica"].map(|name| {
+            Node::start_with(|dir, port, peer_port| {
+                copy_directory(&pair.0.join(name), &dir.0);
+                standalone_flags(port, peer_port)
+            })
+        });
+        check_data(&primary);
+
+        assert_has(replica.ask("info replication"), "role:slave");
+        assert_has(replica.ask("config get masteruser"), "default");
+        replica.run("replicaof no one");
+        check_data(&replica);
     }
 }
 
@@ -234,7 +276,7 @@ fn fill(node: &Node) {
     write(node, "log");
 }
 
-fn pack(dir: &Path, archive: &Path) {
+pub(super) fn pack(dir: &Path, archive: &Path) {
     let mut tar = clean_command("tar");
     tar.args(["--exclude=RESERVE", "--owner=0", "--group=0", "--numeric-owner", "-czf"]);
     assert!(tar.arg(archive).arg("-C").arg(dir).arg(".").status().unwrap().success());
@@ -268,17 +310,44 @@ fn write_spread_cluster(version: &Path) {
     pack(&backups, &version.join(SPREAD_BACKUP));
 }
 
+/// The replica has a `masteruser`, so the two have both versions of `replication-state`.
+fn write_pair(archive: &Path) {
+    let flags = format!("--dir data --port {KEPT_PRIMARY_PORT}");
+    let mut primary = Node::new(Directory::new(), KEPT_PRIMARY_PORT, own_port(), &flags, "");
+    primary.restart();
+    let replica = Node::standalone("");
+    replica.run("config set masteruser default masterauth ebb");
+    replica.follow(&primary);
+    fill(&primary);
+    primary.client().await_answer("wait 1 1000", "1");
+
+    let pair = Directory::new();
+    std::fs::create_dir(&pair.0).unwrap();
+    for (name, mut node) in [("replica", replica), ("primary", primary)] {
+        node.kill();
+        copy_directory(&node.dir.0, &pair.0.join(name));
+    }
+    pack(&pair.0, archive);
+}
+
 #[test]
 #[ignore = "writes the archives of this version if they are missing"]
 fn write_missing() {
-    let version = testdata().join(env!("CARGO_PKG_VERSION"));
+    let version = version_dir();
     std::fs::create_dir_all(&version).unwrap();
     if !version.join(SPREAD_CLUSTER).exists() {
         write_spread_cluster(&version);
     }
 
-    let deployments: [(_, Flags); 2] =
-        [(STANDALONE, standalone_flags), (CLUSTER_NODE, cluster_flags)];
+    if !version.join(PAIR).exists() {
+        write_pair(&version.join(PAIR));
+    }
+
+    let deployments: [(_, Flags); 3] = [
+        (STANDALONE, standalone_flags),
+        (CLUSTER_NODE, cluster_flags),
+        (SOLE_MASTER, sole_master_flags),
+    ];
     for (name, flags) in deployments {
         if version.join(name).exists() {
             continue;
@@ -286,6 +355,8 @@ fn write_missing() {
         let mut node = Node::start_with(|_, port, _| flags(port, KEPT_PEER_PORTS[0]));
         if name == CLUSTER_NODE {
             node.init();
+        } else if name == SOLE_MASTER {
+            node.run("cluster addslotsrange 0 16383");
         }
         fill(&node);
         node.kill();

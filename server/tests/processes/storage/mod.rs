@@ -4,4 +4,6 @@
 mod cold_reads;
 mod disk_faults;
 mod earlier_versions;
+#[cfg(all(feature = "zstd", feature = "tls"))]
+mod kept_formats;
 mod throttling;
