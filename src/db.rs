@@ -14,6 +14,7 @@ use strandline_engine as engine;
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId};
 
 use crate::changes::skip_empty_entries;
+use crate::handles::closure;
 use crate::handles::retry::{transact, transact_async};
 use crate::keys::layout::{Layout, TypeNames};
 use crate::read_only;
@@ -312,6 +313,7 @@ impl Db {
     /// The name of a dropped keyspace stays in memory and in the manifest, at about 100 bytes each.
     /// The log refers to keyspaces by number, and the change feed needs their names.
     pub fn drop_keyspace<K, V>(&self, keyspace: &Keyspace<K, V>) -> Result<()> {
+        closure::check_outside(self.store())?;
         match keyspace.id_in(self.store())? {
             KeyspaceId::DEFAULT => {
                 Err(Error::InvalidArgument("the default keyspace cannot be dropped".into()))
@@ -358,6 +360,10 @@ impl Db {
     /// Runs `body` in a transaction and commits it. After a conflict it runs `body` again, so
     /// `body` should have no other effects.
     ///
+    /// While `body` runs, a plain read of this store on the same thread, such as `db.get`, is a
+    /// read of the transaction. A plain write is refused. Only the reads of a [`Snapshot`] and of
+    /// an iterator that existed before stay outside of the transaction.
+    ///
     /// The transaction finishes however slow it is and however busy its keys are: when it runs
     /// again, other writes to what it has read wait for it. It may then read writes that are still
     /// being synced, and returns only once those are committed. Transactions on one key thus share
@@ -381,12 +387,12 @@ impl Db {
     ///
     /// The error of `body`, in which case nothing is written, or that of [`Batch::commit`].
     /// [`Error::NestedTransaction`] if this is called from the `body` of a transaction in any
-    /// store.
+    /// store. Within `body`, plain writes and new transactions of this store get that error too.
     ///
     /// [`Error::Conflict`] means that keys which `body` reads keep expiring while it runs, or that
-    /// it keeps changing what it has read outside of the transaction, or waits for a thread that
-    /// does. So do not take a lock in `body` that a writer of those keys holds: that writer stalls
-    /// in each attempt, for 100 ms or about twice the time that `body` needs otherwise.
+    /// it keeps waiting for a thread that changes what it has read. So do not take a lock in `body`
+    /// that a writer of those keys holds: that writer stalls in each attempt, for 100 ms or about
+    /// twice the time that `body` needs otherwise.
     ///
     /// # Limitations
     ///

@@ -22,11 +22,12 @@ pub enum Error {
     /// Another write changed data that the transaction had read. Run the transaction again.
     #[error("the transaction conflicts with a concurrent write; run it again")]
     Conflict,
-    /// The closure of [`transact`](crate::Db::transact) has called `transact` or another method
-    /// that runs a transaction of its own, or a command has used its store without its transaction.
+    /// The closure of [`transact`](crate::Db::transact) has written to its store without its
+    /// transaction or has begun another one, or a command has used its store without its
+    /// transaction.
     #[error(
-        "this call cannot be made inside a transaction or a command; use the outer transaction, or \
-         make the call before or after it"
+        "this call cannot be made inside a transaction or a command; use the outer transaction, as \
+         in `tx.put`, or make the call before or after it"
     )]
     NestedTransaction,
     /// A command of a `Machine` has failed, and has changed nothing.

@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use strandline_disk::canary;
 
 use crate::error::panic_message;
-use crate::handles::retry::refuse_nesting;
+use crate::handles::closure::refuse_nesting;
 use crate::keys::typed::value;
 use crate::store::Store;
 #[cfg(feature = "simulation")]

@@ -25,6 +25,7 @@ use strandline_engine as engine;
 use strandline_engine::{Index, Ingest, IngestSource, KeyspaceId, Op, OpKind, TableIngestion};
 
 use crate::bulk::temporary::Temporary;
+use crate::handles::closure;
 use crate::keys::layout::{Layout, split_index_key};
 use crate::keys::range::Bounds;
 use crate::store::cleaning::abandoned;
@@ -267,6 +268,7 @@ impl Ingestion {
     ///   it gives up leadership and its own requests fail.
     pub fn commit(mut self) -> Result<Position> {
         self.db.store().lifecycle().check()?;
+        closure::check_outside(self.db.store())?;
         let Some(sink) = std::mem::replace(&mut self.sink, Err(given_up()))? else {
             assert!(
                 self.targets.values().all(|target| target.changed.is_none()),

@@ -8,6 +8,7 @@
 use strandline_engine::{KeyspaceId, Range, Read, Rename, Renaming, keyspace_create_entry};
 
 use crate::bulk::temporary::Temporary;
+use crate::handles::closure;
 use crate::keys::layout::Layout;
 use crate::store::cleaning::abandoned;
 use crate::store::write::{Action, Write};
@@ -104,6 +105,7 @@ impl Db {
     /// [`Error::InvalidArgument`] if `from` does not exist, or if `to` exists or is not a
     /// [valid name](Db::keyspace). Otherwise the error of a read or a write.
     pub fn copy_keyspace(&self, from: &str, to: &str) -> Result<()> {
+        closure::check_outside(self.store())?;
         let (source, layout) = self.require(from)?;
         let stored = layout.renamed(to).encode();
         keyspace_create_entry(&stored)?;
@@ -146,6 +148,7 @@ impl Db {
     /// Commits the renaming entry that `plan` builds from the current names. After a conflict it
     /// calls `plan` again.
     fn commit_renaming(&self, plan: impl Fn() -> Result<Vec<u8>>) -> Result<()> {
+        closure::check_outside(self.store())?;
         for _ in 0..ATTEMPTS_MAX {
             match self.store().commit(Write::durable(Action::Entry(plan()?))) {
                 Err(Error::Conflict) => {}

@@ -14,6 +14,7 @@ use std::time::Duration;
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Op, OpKind};
 
+use super::closure;
 use crate::keys::layout::{Deadline, index_key};
 use crate::keys::range::Bounds;
 use crate::store::Store;
@@ -256,6 +257,7 @@ impl Batch {
     ///
     /// Those of a write to a [`Keyspace`](Keyspace#errors).
     pub fn commit(self) -> Result<Position> {
+        closure::check_outside(&self.store)?;
         let (store, write) = self.into_parts();
         store.commit(write)
     }
@@ -282,6 +284,7 @@ impl Batch {
     ///
     /// The same as [`commit`](Batch::commit).
     pub async fn commit_async(self) -> Result<Position> {
+        closure::check_outside(&self.store)?;
         let (store, write) = self.into_parts();
         store.commit_async(write).await
     }

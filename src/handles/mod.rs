@@ -6,6 +6,7 @@
 
 pub(crate) mod async_iter;
 pub(crate) mod batch;
+pub(crate) mod closure;
 pub(crate) mod cursor;
 pub(crate) mod iter;
 pub(crate) mod keyspace;

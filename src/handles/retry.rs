@@ -16,18 +16,19 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::closure::{self, refuse_nesting};
 use super::transaction::{OpenSnapshot, Transaction};
 use crate::store::Store;
 use crate::store::log::Appended;
 use crate::store::write::history::{ReadSet, WriteSet};
 use crate::store::write::key_locks::{Claim, TIME_LIMIT_MIN};
 use crate::store::write::writer::{KeyLock, Reach, Writer};
-use crate::store::write::{OnConflict, Write, closure, waiting};
+use crate::store::write::{OnConflict, Write, waiting};
 use crate::{Error, Result, StorageError};
 
 /// A conflict is reported after `ATTEMPTS_MAX` attempts, or after `OVERRUNS_MAX` attempts that
-/// exceeded the time limit of their key lock. Only a closure that changes what it has read outside
-/// of its transaction, or waits for such a write, gets that far.
+/// exceeded the time limit of their key lock. Only a closure that waits for another thread to
+/// change what it has read gets that far.
 const ATTEMPTS_MAX: usize = 1000;
 const OVERRUNS_MAX: usize = 16;
 
@@ -161,13 +162,6 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
     outcome.recv().await.map_err(|_| Error::Unknown)?.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// An inner transaction would wait for the key lock of the outer one, and all other writers with
-/// it. It is refused even without a key lock, so that the mistake shows before there is any
-/// contention.
-pub(crate) fn refuse_nesting() -> Result<()> {
-    if closure::is_running() { Err(Error::NestedTransaction) } else { Ok(()) }
-}
-
 /// Runs `body`. Returns its output, its snapshot, the write to commit, and the state for further
 /// attempts. The snapshot must stay open until the write has been validated.
 fn first_attempt<T, E: From<Error>>(
@@ -175,8 +169,7 @@ fn first_attempt<T, E: From<Error>>(
     body: &mut impl FnMut(&mut Transaction) -> Result<T, E>,
 ) -> Result<(T, OpenSnapshot, Arc<Write>, Attempts), E> {
     let began = waiting::now();
-    transaction.open()?;
-    let output = closure::run(|| body(&mut transaction))?;
+    let output = closure::run(&mut transaction, body)??;
 
     let (open, write) = transaction.into_write(OnConflict::FailAtOnce)?;
     let time_limit = TIME_LIMIT_MIN.max(2 * waiting::since(began));
@@ -260,8 +253,7 @@ fn attempt<T, E>(
     body: &mut impl FnMut(&mut Transaction) -> Result<T, E>,
 ) -> Result<(Result<T, E>, Arc<Write>, Appended)> {
     let mut transaction = Transaction::speculative(store);
-    transaction.open()?;
-    let output = closure::run(|| body(&mut transaction));
+    let output = closure::run(&mut transaction, body)?;
     if output.is_err() {
         // The error may stem from a pending write that never commits. The reads must therefore be
         // confirmed before the caller sees it.
@@ -289,7 +281,8 @@ mod tests {
             // The first attempt causes its own conflict. The rate is limited only after that put,
             // so any pause belongs to the retry.
             if tx.get(&rival, "key")?.is_none() {
-                rival.put("key", "conflict")?;
+                let put = || rival.put("key", "conflict");
+                std::thread::scope(|scope| scope.spawn(put).join().unwrap())?;
                 rival.store().engine()?.limit_write_rate(Some(1 << 20));
             }
             tx.put(&rival, "key", vec![0; 100 << 10])?;

@@ -23,6 +23,7 @@ use strandline_disk::canary;
 use strandline_engine::{Direction, KeyspaceId, Read, Wanted};
 
 use super::batch::Edit;
+use super::closure;
 use super::iter::Scan;
 use super::view::Source;
 use crate::keys::layout::Deadline;
@@ -44,7 +45,6 @@ use crate::{
 
 /// The sequence number of a snapshot that the history does not know. No other snapshot has it, so
 /// closing this one releases nothing.
-#[cfg(feature = "typed")]
 const NOT_IN_HISTORY: u64 = u64::MAX;
 
 /// A serializable transaction across any keyspaces.
@@ -132,6 +132,16 @@ impl Drop for OpenSnapshot {
     }
 }
 
+/// The state that a transaction shares with the plain reads in the closure of `Db::transact`. It has
+/// no handle of the store, because cloning that would write to a counter that all threads share.
+#[derive(Clone)]
+pub(super) struct SharedReads {
+    snapshot: Layered,
+    is_speculative: bool,
+    workspace: Arc<Mutex<Workspace>>,
+    now_ms: u64,
+}
+
 /// The state that a transaction shares with its iterators.
 #[derive(Default)]
 struct Workspace {
@@ -190,7 +200,33 @@ impl std::fmt::Debug for Transaction {
 
 impl Transaction {
     pub(crate) fn new(store: &Arc<Store>) -> Self {
-        Self::of(store, store.writer().and_then(|writer| writer.begin()))
+        Self::of(store, closure::check_outside(store).and_then(|()| store.writer()?.begin()))
+    }
+
+    /// Returns a transaction whose calls all fail with `error`.
+    pub(super) fn refused(store: &Arc<Store>, error: Error) -> Self {
+        Self::of(store, Err(error))
+    }
+
+    pub(super) fn share_reads(&self) -> Result<SharedReads> {
+        let open = self.open()?;
+        Ok(SharedReads {
+            snapshot: open.snapshot.clone(),
+            is_speculative: open.is_speculative,
+            workspace: Arc::clone(&self.workspace),
+            now_ms: self.now_ms,
+        })
+    }
+
+    /// Returns a transaction whose reads are those of the one that has shared `reads`. It must not
+    /// be written or committed.
+    pub(super) fn joining(store: &Arc<Store>, reads: SharedReads) -> Self {
+        let SharedReads { snapshot, is_speculative, workspace, now_ms } = reads;
+        let mut new = Self { workspace, now_ms, ..Self::of(store, Ok((snapshot, NOT_IN_HISTORY))) };
+        if let Ok(open) = &mut new.open {
+            open.is_speculative = is_speculative;
+        }
+        new
     }
 
     /// Starts a transaction that also reads the writes that are logged but not visible yet.
@@ -203,6 +239,9 @@ impl Transaction {
     }
 
     pub(crate) async fn new_async(store: &Arc<Store>) -> Self {
+        if let Err(error) = closure::check_outside(store) {
+            return Self::refused(store, error);
+        }
         let current = store.catch_up_async().await;
         let begun = current.and_then(|()| Ok(store.writer()?.begin_visible()));
         Self::of(store, begun)
@@ -521,6 +560,7 @@ impl Transaction {
     ///
     /// [`Error::Conflict`], after which nothing was written, and the errors of [`Batch::commit`].
     pub fn commit(self) -> Result<Position> {
+        closure::check_outside(self.store())?;
         let (open, write) = self.into_write(OnConflict::Wait)?;
         open.store.commit(write)
     }
@@ -532,6 +572,7 @@ impl Transaction {
     ///
     /// The same as [`commit`](Self::commit).
     pub async fn commit_async(self) -> Result<Position> {
+        closure::check_outside(self.store())?;
         let (open, write) = self.into_write(OnConflict::Wait)?;
         open.store.commit_async(write).await
     }

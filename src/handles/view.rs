@@ -10,6 +10,7 @@ use std::time::SystemTime;
 
 use strandline_engine::{KeyspaceId, Wanted};
 
+use super::closure;
 use super::iter::Scan;
 use crate::keys::layout::Deadline;
 use crate::keys::range::Bounds;
@@ -48,6 +49,8 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
     /// Returns the value of `key`, or `None` if the key does not exist.
     fn get(&self, key: impl AsKey<K>) -> Result<Option<V::Owned>> {
         let view = self.as_view();
+        let joined = view.join();
+        let view = view.within(&joined);
         view.decode(view.entry(&key)?)
     }
 
@@ -58,6 +61,8 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
     /// another.
     fn multi_get(&self, keys: &[impl AsKey<K>]) -> Result<Vec<Option<V::Owned>>> {
         let view = self.as_view();
+        let joined = view.join();
+        let view = view.within(&joined);
         let id = view.id()?;
         let keys = view.row_keys(keys)?;
 
@@ -72,6 +77,8 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
     /// Returns whether `key` exists. Like [`Iter::keys`], this does not read a large value.
     fn contains_key(&self, key: impl AsKey<K>) -> Result<bool> {
         let view = self.as_view();
+        let joined = view.join();
+        let view = view.within(&joined);
         if view.keyspace.layout().expires() {
             return Ok(view.entry(&key)?.is_some());
         }
@@ -97,7 +104,10 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     fn expires_at(&self, key: impl AsKey<K>) -> Result<Option<SystemTime>> {
-        Ok(self.as_view().entry(&key)?.and_then(|(deadline, _)| deadline.to_time()))
+        let view = self.as_view();
+        let joined = view.join();
+        let view = view.within(&joined);
+        Ok(view.entry(&key)?.and_then(|(deadline, _)| deadline.to_time()))
     }
 
     /// Returns the pair with the lowest key.
@@ -158,6 +168,9 @@ pub(crate) enum Source<'a> {
     Transaction(&'a Transaction),
 }
 
+/// The transaction whose closure this thread is running, if any.
+type Joined = Option<Box<Transaction>>;
+
 impl<K: KeyType, V: ValueType> Readable<K, V> for View<'_, K, V> {
     fn as_view(&self) -> View<'_, K, V> {
         View::new(self.keyspace, self.source)
@@ -193,19 +206,23 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     /// Those of `get`. If the store is closed while the read waits, that is
     /// [`Error::Closed`](crate::Error::Closed).
     pub async fn get_async(self, key: impl AsKey<K>) -> Result<Option<V::Owned>> {
-        let keys = [self.keyspace.layout().row_key(key.to_key()?)];
+        let joined = self.join();
+        let view = self.within(&joined);
+        let keys = [view.keyspace.layout().row_key(key.to_key()?)];
         let mut rows = [None];
-        let now_ms = self.rows_async(&keys, Wanted::Value, &mut rows).await?;
-        self.decode(self.live(self.id()?, &keys[0], rows[0].take(), now_ms)?)
+        let now_ms = view.rows_async(&keys, Wanted::Value, &mut rows).await?;
+        view.decode(view.live(view.id()?, &keys[0], rows[0].take(), now_ms)?)
     }
 
     /// Like [`multi_get`](Readable::multi_get), but does not block. See
     /// [`get_async`](Self::get_async).
     pub async fn multi_get_async(self, keys: &[impl AsKey<K>]) -> Result<Vec<Option<V::Owned>>> {
-        let keys = self.row_keys(keys)?;
+        let joined = self.join();
+        let view = self.within(&joined);
+        let keys = view.row_keys(keys)?;
         let mut rows = vec![None; keys.len()];
-        let now_ms = self.rows_async(&keys, Wanted::Value, &mut rows).await?;
-        self.decode_all(&keys, rows, now_ms)
+        let now_ms = view.rows_async(&keys, Wanted::Value, &mut rows).await?;
+        view.decode_all(&keys, rows, now_ms)
     }
 
     /// Like [`contains_key`](Readable::contains_key), but does not block. See
@@ -215,10 +232,12 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         let layout = self.keyspace.layout();
         let wanted = if layout.expires() { Wanted::Value } else { Wanted::Presence };
 
+        let joined = self.join();
+        let view = self.within(&joined);
         let keys = [layout.row_key(key.to_key()?)];
         let mut rows = [None];
-        let now_ms = self.rows_async(&keys, wanted, &mut rows).await?;
-        Ok(self.live(self.id()?, &keys[0], rows[0].take(), now_ms)?.is_some())
+        let now_ms = view.rows_async(&keys, wanted, &mut rows).await?;
+        Ok(view.live(view.id()?, &keys[0], rows[0].take(), now_ms)?.is_some())
     }
 
     /// Like [`iter`](Readable::iter), but does not block on the disk or the network. See
@@ -240,7 +259,7 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     async fn scan_async(self, bounds: Result<Bounds>) -> AsyncIter<K, V> {
         let store = self.keyspace.store();
         let scan = match self.source {
-            Source::Latest if bounds.is_ok() => {
+            Source::Latest if bounds.is_ok() && !closure::is_running_in(store) => {
                 Snapshot::new_async(store).await.view(self.keyspace).start_scan(bounds)
             }
             _ => self.start_scan(bounds),
@@ -268,6 +287,22 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
             }
         };
         snapshot.rows_async(id, keys, wanted, rows).await.map(|()| snapshot.now_ms())
+    }
+
+    /// Returns the transaction that takes this read over, if it is a plain one in the closure of
+    /// `Db::transact`. Each read passes the result to [`within`](Self::within) before it begins.
+    fn join(&self) -> Joined {
+        match self.source {
+            Source::Latest => closure::join(self.keyspace.store()),
+            Source::Snapshot(_) | Source::Transaction(_) => None,
+        }
+    }
+
+    fn within<'b>(self, joined: &'b Joined) -> View<'b, K, V>
+    where
+        'a: 'b,
+    {
+        View::new(self.keyspace, joined.as_deref().map_or(self.source, Source::Transaction))
     }
 
     fn row_keys<'k>(&self, keys: &'k [impl AsKey<K>]) -> Result<Vec<Cow<'k, [u8]>>> {
@@ -367,7 +402,9 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         bounds.and_then(|bounds| {
             let id = self.id()?;
             let bounds = layout.row_bounds(bounds);
-            match self.source {
+            let joined = self.join();
+            let view = self.within(&joined);
+            match view.source {
                 Source::Latest => self.latest().scan(id, bounds),
                 Source::Snapshot(snapshot) => snapshot.scan(id, bounds),
                 Source::Transaction(tx) => tx.scan(id, bounds),

@@ -56,7 +56,7 @@ use self::journal::{Journal, PageCache};
 use self::log::Log;
 use self::queue::Queue;
 use self::write::writer::Writer;
-use self::write::{Action, Write, closure, lock, waiting};
+use self::write::{Action, Write, lock, waiting};
 use crate::keys::losses::Losses;
 use crate::{Durability, Error, Options, Position, Result, Value};
 
@@ -474,9 +474,6 @@ impl Store {
 
     pub(crate) async fn commit_async(&self, write: impl Into<Arc<Write>>) -> Result<Position> {
         let write = write.into();
-        // The closure of a transaction may block on this future while it holds a key lock. The
-        // queue could be waiting for that lock, so such a write bypasses the queue.
-        let has_key_lock = closure::is_running() && self.writer()?.has_key_lock();
         self.writer()?.machine().check_outside_command()?;
 
         match &self.access {
@@ -488,7 +485,7 @@ impl Store {
                 }
                 writer.finish(appended)
             }
-            Access::Writing { queue, .. } if !self.is_simulated && !has_key_lock => {
+            Access::Writing { queue, .. } if !self.is_simulated => {
                 queue.submit(write)?.outcome().await
             }
             _ => self.commit(write),

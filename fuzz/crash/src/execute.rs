@@ -579,20 +579,18 @@ impl Runner<'_> {
 
     fn write(&mut self, db: &Db, write: &Write, is_async: bool) -> Result {
         let keyspace = self.keyspace(db, write.keyspace)?;
-        let outcome = match (&keyspace, &write.edit) {
-            (Handle::Bytes(keyspace), Edit::DeletePrefix(prefix)) => keyspace.delete_prefix(prefix),
-            _ => with!(keyspace, |keyspace| match &write.edit {
-                Edit::Put(key, value) if is_async =>
-                    complete(keyspace.put_async(key, value.bytes())),
-                Edit::Put(key, value) => keyspace.put(key, value.bytes()),
-                Edit::PutWithTtl(key, value, ttl) =>
-                    keyspace.put_with_ttl(key, value.bytes(), *ttl),
-                Edit::Delete(key) if is_async => complete(keyspace.delete_async(key)),
-                Edit::Delete(key) => keyspace.delete(key),
-                Edit::DeleteRange(range) => keyspace.delete_range(range.clone()),
-                Edit::DeletePrefix(prefix) => keyspace.delete_range(with_prefix(prefix)),
-            }),
-        };
+        let outcome = commit_edit(&keyspace, &write.edit, is_async);
+        let next = self.model.state().after(std::slice::from_ref(write));
+        self.record_write(db, next, self.setup.durability, outcome)
+    }
+
+    /// Makes a plain write, which the thread of a transaction's closure may not. Only one of the
+    /// two threads runs at a time, so the order of the I/O stays the same in every run.
+    fn write_on_other_thread(&mut self, db: &Db, write: &Write) -> Result {
+        let keyspace = self.keyspace(db, write.keyspace)?;
+        let commit = || commit_edit(&keyspace, &write.edit, false);
+        let outcome = std::thread::scope(|scope| scope.spawn(commit).join());
+        let outcome = outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         let next = self.model.state().after(std::slice::from_ref(write));
         self.record_write(db, next, self.setup.durability, outcome)
     }
@@ -817,7 +815,7 @@ impl Runner<'_> {
             let version = Rc::clone(self.model.current());
             with!(source, |source| check_value(&version.state, read, tx.get(source, &read.key)?))?;
             if let Some(rival) = rival.take() {
-                self.write(db, rival, false)?;
+                self.write_on_other_thread(db, rival)?;
             }
 
             for (keyspace, write) in targets.iter().zip(writes) {
@@ -1066,6 +1064,21 @@ fn add_to_batch(batch: &mut Batch, keyspace: &Handle, edit: &Edit) -> strandline
         Edit::DeleteRange(range) => batch.delete_range(keyspace, range.clone()),
         Edit::DeletePrefix(prefix) => batch.delete_range(keyspace, with_prefix(prefix)),
     })
+}
+
+fn commit_edit(keyspace: &Handle, edit: &Edit, is_async: bool) -> strandline::Result<()> {
+    match (keyspace, edit) {
+        (Handle::Bytes(keyspace), Edit::DeletePrefix(prefix)) => keyspace.delete_prefix(prefix),
+        _ => with!(keyspace, |keyspace| match edit {
+            Edit::Put(key, value) if is_async => complete(keyspace.put_async(key, value.bytes())),
+            Edit::Put(key, value) => keyspace.put(key, value.bytes()),
+            Edit::PutWithTtl(key, value, ttl) => keyspace.put_with_ttl(key, value.bytes(), *ttl),
+            Edit::Delete(key) if is_async => complete(keyspace.delete_async(key)),
+            Edit::Delete(key) => keyspace.delete(key),
+            Edit::DeleteRange(range) => keyspace.delete_range(range.clone()),
+            Edit::DeletePrefix(prefix) => keyspace.delete_range(with_prefix(prefix)),
+        }),
+    }
 }
 
 fn add_to_transaction(

@@ -10,7 +10,6 @@
 //! | [`key_locks`] | the locks on keys, with a time limit, that keep a transaction from starving |
 //! | [`command`] | the commands of a program's state machine, and the pending writes that they read |
 //! | `local_commands` | runs those commands in a store without replication |
-//! | `closure` | whether the current thread is inside the closure of a transaction |
 //! | `ingestion_space` | reserves the disk space for an ingestion |
 //! | [`waiting`] | the periodic sync, and blocking that also works in a simulation |
 
@@ -27,7 +26,6 @@ use crate::keys::layout::{Deadline, RESERVED_PREFIX};
 use crate::keys::overlay::Layered;
 use history::{History, ReadSet, Watch};
 
-pub(crate) mod closure;
 pub(crate) mod command;
 pub(crate) mod groups;
 pub(crate) mod history;

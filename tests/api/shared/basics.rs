@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_lite::future::{block_on, poll_once};
 use strandline::{Db, Error, KEY_LEN_MAX, MemoryBudget, Position, Readable};
 
-use super::{Place, open};
+use super::{Place, on_other_thread, open};
 use crate::keys;
 
 #[test]
@@ -248,17 +248,19 @@ fn queued_writes_are_charged_to_the_budget_until_they_are_cancelled() {
         if attempts == 1 {
             // A slow first attempt earns a long time limit.
             std::thread::sleep(Duration::from_secs(2));
-            db.put("key", "")?;
+            on_other_thread(|| db.put("key", ""))?;
         } else if attempts == 2 {
-            let value = vec![0; 1 << 20];
-            let mut writes: Vec<_> =
-                (0..20).map(|_| Box::pin(db.put_async("key", &value))).collect();
-            writes.retain_mut(|write| block_on(poll_once(write)).is_none());
-            assert!(budget.usage().reserved >= idle + ((writes.len() / 2) << 20));
-            drop(writes);
+            on_other_thread(|| {
+                let value = vec![0; 1 << 20];
+                let mut writes: Vec<_> =
+                    (0..20).map(|_| Box::pin(db.put_async("key", &value))).collect();
+                writes.retain_mut(|write| block_on(poll_once(write)).is_none());
+                assert!(budget.usage().reserved >= idle + ((writes.len() / 2) << 20));
+                drop(writes);
 
-            // The queue may already have taken about 4 MiB to commit, which cannot be withdrawn.
-            assert!(budget.usage().reserved < idle + (6 << 20));
+                // The queue may already have taken about 4 MiB to commit, which cannot be withdrawn.
+                assert!(budget.usage().reserved < idle + (6 << 20));
+            });
         }
         tx.put(&db, "done", "")
     };

@@ -8,6 +8,7 @@ mod arguments;
 mod async_scans;
 mod basics;
 mod changes;
+mod closures;
 mod commands;
 mod cursor;
 mod estimates;
@@ -28,4 +29,9 @@ fn open() -> (Place, Db) {
     let place = Place::new();
     let db = place.open(&Db::options());
     (place, db)
+}
+
+/// Runs `work` on another thread, where the closure of a transaction does not cover it.
+fn on_other_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| scope.spawn(work).join().unwrap())
 }

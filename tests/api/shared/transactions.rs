@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_lite::future::{block_on, zip};
 use strandline::{Db, Durability, Error, KEY_LEN_MAX, Keyspace, Transaction, Value};
 
-use super::{Place, open};
+use super::{Place, on_other_thread, open};
 use crate::keys;
 
 fn number(value: &Value) -> u64 {
@@ -278,7 +278,11 @@ fn a_contended_transaction_holds_back_only_the_writes_to_what_it_reads() {
         let mut has_rival = true;
         other.transact(|tx| {
             increment(tx, &other, Duration::ZERO)?;
-            if std::mem::take(&mut has_rival) { other.put("count", [0; 8]) } else { Ok(()) }
+            if std::mem::take(&mut has_rival) {
+                on_other_thread(|| other.put("count", [0; 8]))
+            } else {
+                Ok(())
+            }
         })
     };
 
@@ -288,10 +292,13 @@ fn a_contended_transaction_holds_back_only_the_writes_to_what_it_reads() {
             attempts += 1;
             tx.prefix(&db, "scanned/").try_count()?;
 
-            // The transaction causes its own conflicts. After 16 of them, its key lock applies to
-            // all nodes.
-            if attempts < 18 {
-                db.put("scanned/key", [attempts])?;
+            // Each attempt reads a key that it has not claimed, and has a rival change it. After a
+            // few conflicts, its key lock applies to all nodes.
+            if attempts < 3 {
+                let key = [attempts];
+                tx.get(&db, key)?;
+                std::thread::sleep(Duration::from_millis(250));
+                on_other_thread(|| db.put(key, ""))?;
             } else {
                 // The first thread uses other keys, and must finish while the lock is held. If it
                 // had to wait until the lock expired, the second thread's write would get through
@@ -326,7 +333,7 @@ fn increments_of_one_key_return_distinct_counts_and_need_few_attempts() {
 }
 
 #[test]
-fn a_closure_that_writes_outside_its_transaction_does_not_deadlock() {
+fn a_closure_that_waits_for_a_writer_of_its_reads_does_not_deadlock() {
     let (_place, db) = open();
     let mut attempts = 0_u64;
     let write_outside = |tx: &mut Transaction| {
@@ -334,12 +341,9 @@ fn a_closure_that_writes_outside_its_transaction_does_not_deadlock() {
         tx.get(&db, "key")?;
         let put = || db.put("key", attempts.to_le_bytes());
 
-        // The write comes first without a key lock, then from the thread that holds the lock, and
-        // then from another thread, which must wait for the lock's time limit.
-        match attempts {
-            1 | 2 => put()?,
-            3 => std::thread::scope(|scope| scope.spawn(put).join().unwrap())?,
-            _ => {}
+        // The first write meets no key lock. The others must wait for the lock's time limit.
+        if attempts < 4 {
+            on_other_thread(put)?;
         }
         tx.put(&db, "result", "")
     };
@@ -364,7 +368,7 @@ fn a_nested_transaction_is_refused_in_every_attempt() {
         attempts += 1;
         tx.get(&db, "key")?;
         if attempts < 3 {
-            block_on(db.put_async("key", [attempts]))?;
+            on_other_thread(|| block_on(db.put_async("key", [attempts])))?;
         }
         tx.put(&db, "outer", "")
     };

@@ -333,8 +333,8 @@ impl Writer {
         }
 
         // A write must not change keys that another transaction has claimed. The exception is one
-        // that a transaction's closure makes outside of its transaction: the owner of the claim may
-        // be waiting for this thread to release its key lock.
+        // from a thread that holds a key lock, for whose release the owner of the claim may be
+        // waiting.
         let on_conflict = write.reads.as_ref().map_or(OnConflict::Wait, |reads| reads.on_conflict);
         let is_exempt = on_conflict == OnConflict::Wait && self.has_key_lock();
         let claims = if is_exempt { Claims::Ignore } else { Claims::Respect };
