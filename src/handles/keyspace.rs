@@ -351,8 +351,8 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
 
 impl<K: KeyType> Keyspace<K, Bytes> {
     /// Atomically sets `key` to `new` if its value is `expected`, and returns whether it did.
-    /// `None` stands for a key that does not exist. This never fails with [`Error::Conflict`]. Like
-    /// a plain put, it removes the key's time to live.
+    /// `None` stands for a key that does not exist. This never fails with [`Error::Conflict`]. A
+    /// key with a time to live keeps its expiry time.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -416,9 +416,13 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
             if !is_expected(tx.get(&by_bytes, &key)?) {
                 return Ok(false);
             }
-            match new {
-                Some(new) => tx.put(&by_bytes, &key, new)?,
-                None => tx.delete(&by_bytes, &key)?,
+            let Some(new) = new else { return tx.delete(&by_bytes, &key).map(|()| true) };
+
+            let expires_at =
+                if self.layout.expires() { tx.view(&by_bytes).expires_at(&key)? } else { None };
+            match expires_at.map(|time| time.duration_since(tx.now()).unwrap_or_default()) {
+                Some(ttl) => tx.put_with_ttl(&by_bytes, &key, new, ttl)?,
+                None => tx.put(&by_bytes, &key, new)?,
             }
             Ok(true)
         })

@@ -752,7 +752,11 @@ impl Runner<'_> {
         let key = place.key.clone();
         let state = self.model.state();
         let expected = if is_match { state.get(place.keyspace, &key) } else { Some(&b"none"[..]) };
-        let edit = new.map_or(Edit::Delete(key.clone()), |value| Edit::Put(key.clone(), value));
+        let edit = match new {
+            Some(value) if self.setup.commits_async => Edit::Put(key.clone(), value),
+            Some(value) => state.swap_of(place.keyspace, &key, value),
+            None => Edit::Delete(key.clone()),
+        };
         let outcome = match &keyspace {
             Handle::Bytes(keyspace) if !self.setup.commits_async => {
                 keyspace.compare_and_swap(&key, expected, new.map(Filler::bytes).as_deref())

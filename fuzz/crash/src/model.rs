@@ -18,7 +18,7 @@ use strandline::{Change, Db};
 
 use crate::handle::{Handle, encode_key, is_typed, with};
 use crate::outcome::{Failure, FailureKind};
-use crate::program::{DEFAULT, EXPIRING, Edit, IDLE_TIME, Write, quoted};
+use crate::program::{DEFAULT, EXPIRING, Edit, Filler, IDLE_TIME, Write, quoted};
 
 /// The contents of a keyspace.
 pub(crate) type Pairs = BTreeMap<Vec<u8>, Rc<[u8]>>;
@@ -56,6 +56,14 @@ impl State {
 
     pub(crate) fn has_ttl(&self, keyspace: &str, key: &[u8]) -> bool {
         keyspace == EXPIRING && self.get(keyspace, key).is_some() && self.ttls.contains_key(key)
+    }
+
+    /// Returns the edit of a compare-and-swap that sets `key`, which keeps its time to live.
+    pub(crate) fn swap_of(&self, keyspace: &str, key: &[u8], value: Filler) -> Edit {
+        match self.ttls.get(key).filter(|_| self.has_ttl(keyspace, key)) {
+            Some(ttl) => Edit::PutWithTtl(key.to_vec(), value, *ttl),
+            None => Edit::Put(key.to_vec(), value),
+        }
     }
 
     /// Returns this state with `keyspace` replaced, or without it.

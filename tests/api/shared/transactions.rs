@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_lite::future::{block_on, zip};
-use strandline::{Db, Durability, Error, KEY_LEN_MAX, Keyspace, Transaction, Value};
+use strandline::{Db, Durability, Error, KEY_LEN_MAX, Keyspace, Readable, Transaction, Value};
 
 use super::{Place, on_other_thread, open};
 use crate::keys;
@@ -193,6 +193,22 @@ fn compare_and_swap_loses_no_increment() {
         }
     });
     assert_eq!(number(&db.get("counter").unwrap().unwrap()), 200);
+}
+
+#[test]
+fn compare_and_swap_keeps_the_expiry_time() {
+    let (_place, db) = open();
+    let visits = db.expiring_keyspace::<u8, u8>("visits").unwrap();
+    visits.put_with_ttl(1, 1, Duration::from_secs(3600)).unwrap();
+    visits.put(2, 1).unwrap();
+    visits.put_with_ttl(3, 1, Duration::ZERO).unwrap();
+
+    for (key, old) in [(1, Some(&1)), (2, Some(&1)), (3, None)] {
+        let expires_at = visits.expires_at(key).unwrap();
+        assert!(visits.compare_and_swap(key, old, Some(&2)).unwrap());
+        assert_eq!(visits.get(key).unwrap(), Some(2));
+        assert_eq!(visits.expires_at(key).unwrap(), expires_at);
+    }
 }
 
 #[test]
