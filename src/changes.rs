@@ -239,7 +239,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     /// may know another one under that name by now, so use this to read after a [`Change::Ingest`].
     ///
     /// If it has been dropped since, which the feed will report, the result is `None` or a later
-    /// keyspace with that name.
+    /// keyspace with that name. Unlike other handles, this one also works after a swap.
     ///
     /// # Errors
     ///
@@ -501,7 +501,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
                 Some(Body::Write { batch, .. } | Body::Result { batch, .. }) => {
                     self.decode_batch(batch)
                 }
-                Some(Body::Keyspace(command)) => {
+                Some(Body::Keyspace(command) | Body::Ingest { command, .. }) => {
                     self.decode_keyspace_entry(&Entry { command, ..*entry })
                 }
                 _ => Ok(Vec::new()),

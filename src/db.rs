@@ -247,7 +247,7 @@ impl Db {
         if found.expires() {
             self.store().wake_purger();
         }
-        Keyspace::new(Arc::clone(self.store()), id, found.into())
+        Keyspace::new(Arc::clone(self.store()), id, found.into()).bound_to_name()
     }
 
     /// Returns the keyspace with this name, even if it is hidden.
@@ -302,7 +302,8 @@ impl Db {
 
     /// Durably drops a keyspace with all its keys, in constant time. Its handles then return
     /// [`Error::KeyspaceDropped`], even if the name is used again. Older snapshots can still read
-    /// it. [`raw_keyspace`](Db::raw_keyspace) gives a handle without the keyspace's types.
+    /// it. [`raw_keyspace`](Db::raw_keyspace) gives a handle without the keyspace's types. A handle
+    /// from before a [swap](Db::swap_keyspaces) drops the data that it was opened with.
     ///
     /// # Errors
     ///

@@ -61,9 +61,19 @@ pub enum Error {
         field: String,
     },
     /// The keyspace of this handle was dropped.
-    #[error("keyspace {name:?} was dropped")]
+    #[error("keyspace {name:?} was dropped; if another has replaced it, open the keyspace again")]
     KeyspaceDropped {
         /// The name of the keyspace.
+        name: String,
+    },
+    /// Another keyspace has taken the name of this handle, as after
+    /// [`swap_keyspaces`](crate::Db::swap_keyspaces).
+    #[error(
+        "keyspace {name:?} was swapped or replaced after this handle was opened; open the keyspace \
+         again"
+    )]
+    KeyspaceReplaced {
+        /// The name under which the handle was opened.
         name: String,
     },
     /// The commits that a change feed needs are no longer in the WAL.

@@ -63,6 +63,7 @@ impl From<Failure> for PyErr {
                 return raise("ClosedError", "the batch or transaction has ended".into());
             }
         };
+
         let class = match error {
             Error::InvalidArgument(reason) => return PyValueError::new_err(reason),
             Error::NestedTransaction => "NestedTransactionError",
@@ -71,7 +72,10 @@ impl From<Failure> for PyErr {
             Error::ChangesTrimmed { .. } => "ChangesTrimmedError",
             Error::NotErased(_) => "NotErasedError",
             Error::Conflict => "ConflictError",
-            Error::Closed | Error::KeyspaceDropped { .. } | Error::Removed { .. } => "ClosedError",
+            Error::Closed
+            | Error::KeyspaceDropped { .. }
+            | Error::KeyspaceReplaced { .. }
+            | Error::Removed { .. } => "ClosedError",
             Error::Forked => "ForkedError",
             Error::ReadOnly => "ReadOnlyError",
             Error::Locked(_) => "LockedError",

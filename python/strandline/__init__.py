@@ -466,7 +466,10 @@ class Db(Keyspace):
         self._source.copy_keyspace(source, new)
 
     def swap_keyspaces(self, a: str, b: str) -> None:
-        """Exchanges the names of two keyspaces atomically. Each keeps its pairs and its handles."""
+        """Exchanges the names of two keyspaces atomically. Each keeps its pairs.
+
+        Open the names again afterwards. Earlier handles raise `ClosedError`, but `drop_keyspace` still takes them.
+        """
         self._source.swap_keyspaces(a, b)
 
     def keyspace_names(self) -> list[str]:

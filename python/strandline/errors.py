@@ -14,7 +14,8 @@ class NestedTransactionError(Error):
 
 
 class ClosedError(Error, ValueError):
-    """The store is closed, the keyspace was dropped, the node was removed, or the batch or transaction has ended."""
+    """The store is closed, the keyspace was dropped or swapped, the node was removed, or the batch or transaction has
+    ended."""
 
 
 class ForkedError(Error):

@@ -285,7 +285,7 @@ class Store(Case):
             self.assertEqual(workers.submit(operator.getitem, moons, b"io").result(), b"hot")
             self.assertRaises(strandline.ReadOnlyError, workers.submit(operator.setitem, moons, b"io", b"").result)
 
-    def test_handles_stay_with_their_keyspaces_through_a_migration_and_pickling(self):
+    def test_a_handle_fails_after_a_swap_but_follows_a_renaming(self):
         db = self.open()
         moons = db.keyspace("moons")
         moons[b"io"] = b"hot"
@@ -295,9 +295,13 @@ class Store(Case):
         db.swap_keyspaces("moons", "copy")
         self.assertEqual(db.keyspace("moons")[b"io"], b"cold")
 
+        self.assertRaisesRegex(strandline.ClosedError, "open the keyspace again", moons.get, b"io")
+        self.assertRaisesRegex(strandline.ClosedError, "open the keyspace again", moons.put, b"io", b"")
+
+        moons = db.keyspace("copy")
         pickled = pickle.dumps(moons)
-        self.assertEqual(pickle.loads(pickled)[b"io"], b"hot")
         db.rename_keyspace("copy", "old")
+        self.assertEqual(pickle.loads(pickle.dumps(moons))[b"io"], b"hot")
         self.assertRaises(ValueError, pickle.loads(pickled).get, b"io")
         self.assertEqual(sorted(db.keyspace_names()), ["default", "moons", "old"])
 

@@ -275,7 +275,8 @@ impl Ingestion {
                 "without a sink, the batch holds the whole ingestion"
             );
             let (batch, orphans_in) = self.batch.take();
-            let write = Write { orphans_in, ..Write::durable(Action::Batch(batch)) };
+            let bindings = self.batch.bindings().clone();
+            let write = Write { bindings, orphans_in, ..Write::durable(Action::Batch(batch)) };
             return self.db.store().commit(write);
         };
         let sink = self.drain_into(Some(sink))?;
@@ -291,7 +292,8 @@ impl Ingestion {
 
         let orphaned = self.targets.iter().filter(|(_, target)| target.has_orphans);
         let orphans_in = orphaned.map(|(keyspace, _)| *keyspace).collect();
-        let write = |entry| Write { orphans_in, ..Write::durable(Action::Entry(entry)) };
+        let bindings = self.batch.bindings().clone();
+        let write = |entry| Write { bindings, orphans_in, ..Write::durable(Action::Entry(entry)) };
         match sink {
             Sink::Tables(tables) => commit_tables(&self.db, *tables, &ranges, write),
             Sink::Staged { keyspace, batches } => {

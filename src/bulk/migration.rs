@@ -49,7 +49,8 @@ impl Db {
     }
 
     /// Renames a keyspace of any types, atomically, durably and in constant time. Existing handles
-    /// stay with the keyspace, and snapshots and transactions are not affected.
+    /// stay with the keyspace, and snapshots and transactions are not affected. If another keyspace
+    /// is then renamed to `from`, those handles fail as after a [swap](Db::swap_keyspaces).
     ///
     /// # Errors
     ///
@@ -65,7 +66,11 @@ impl Db {
     }
 
     /// Exchanges the names of two keyspaces, atomically, durably and in constant time. Each keeps
-    /// its pairs, its types and its handles, so open a name again to reach its new data.
+    /// its pairs and its types.
+    ///
+    /// Open the names again afterwards. On every node, reads and writes through the earlier handles
+    /// fail with [`Error::KeyspaceReplaced`], and so does the commit of a write that has used one.
+    /// Those handles still work with earlier snapshots, and with [`Db::drop_keyspace`].
     ///
     /// ```
     /// # let db = strandline::Db::temporary()?;

@@ -18,6 +18,7 @@ use super::closure;
 use crate::keys::layout::{Deadline, index_key};
 use crate::keys::range::Bounds;
 use crate::store::Store;
+use crate::store::write::binding::Bindings;
 use crate::store::write::{Action, Write};
 use crate::{
     AsKey, AsPrefix, AsValue, Durability, Error, KeyRange, Keyspace, Position, Result, ValueType,
@@ -38,6 +39,7 @@ pub(super) enum Edit<'a> {
 pub struct Batch {
     store: Arc<Store>,
     ops: engine::Batch,
+    bindings: Bindings,
     /// The expiring keyspaces in which it deletes keys, and so may leave their index rows behind.
     orphans_in: Vec<KeyspaceId>,
     /// Whether the time of an index row depends on its key, so that keys with the same time to live
@@ -58,6 +60,7 @@ impl Batch {
             durability: store.durability(),
             store,
             ops: engine::Batch::new(),
+            bindings: Bindings::default(),
             orphans_in: Vec::new(),
             spreads_index: true,
         }
@@ -81,7 +84,11 @@ impl Batch {
         mut then: impl FnMut(&Op<'_>),
     ) -> Result<()> {
         let layout = keyspace.layout();
+        let binding = keyspace.binding();
         let keyspace = keyspace.id_in(&self.store)?;
+        if let Some(binding) = binding {
+            self.bindings.insert(binding);
+        }
         if layout.expires()
             && !matches!(edit, Edit::Put(..))
             && self.orphans_in.last() != Some(&keyspace)
@@ -299,6 +306,11 @@ impl Batch {
         (std::mem::take(&mut self.ops), std::mem::take(&mut self.orphans_in))
     }
 
+    /// Returns the bindings of all handles that were used, also before a [`take`](Self::take).
+    pub(crate) fn bindings(&self) -> &Bindings {
+        &self.bindings
+    }
+
     /// Returns to an earlier [`len`](Self::len) and [`size`](Self::size).
     pub(super) fn truncate(&mut self, len: usize, size: usize) {
         assert!(len <= self.len() && size <= self.size(), "a batch returns only to its past");
@@ -311,7 +323,7 @@ impl Batch {
 
     /// Cloning the store's handle instead would write to a counter that all threads share.
     fn into_parts(self) -> (Arc<Store>, Write) {
-        let Self { store, ops, orphans_in, durability, .. } = self;
-        (store, Write { durability, orphans_in, ..Write::durable(Action::Batch(ops)) })
+        let Self { store, ops, bindings, orphans_in, durability, .. } = self;
+        (store, Write { durability, bindings, orphans_in, ..Write::durable(Action::Batch(ops)) })
     }
 }

@@ -7,6 +7,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Range, Read};
 
 use crate::handles::retry::transact;
@@ -15,6 +16,7 @@ use crate::keys::layout::Layout;
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::store::cleaning::orphans;
+use crate::store::write::binding::Binding;
 use crate::{
     AsKey, AsPrefix, AsValue, AsyncIter, Batch, Bytes, ChangeFeed, Error, Iter, KeyRange, KeyType,
     Position, Readable, Result, ValueType, View,
@@ -35,18 +37,21 @@ use crate::{
 /// [`Error::InvalidArgument`] if a [limit](crate#limits) is exceeded, with [`Error::UnknownField`]
 /// if they could erase a field of a typed value, and with [`Error::ReadOnly`],
 /// [`Error::DiskFull`] or [`Error::Storage`]. Both fail with [`Error::KeyspaceDropped`],
-/// [`Error::Closed`] or [`Error::Forked`]. A replicated store adds [`Error::Unavailable`],
-/// [`Error::Removed`], and [`Error::Unknown`] for writes.
+/// [`Error::KeyspaceReplaced`], [`Error::Closed`] or [`Error::Forked`]. A replicated store adds
+/// [`Error::Unavailable`], [`Error::Removed`], and [`Error::Unknown`] for writes.
 pub struct Keyspace<K = Bytes, V = Bytes> {
     store: Arc<Store>,
     id: KeyspaceId,
     layout: Arc<Layout>,
+    /// `None` if the handle never becomes stale.
+    binding: Option<Arc<Binding>>,
     types: PhantomData<fn() -> (K, V)>,
 }
 
 impl<K, V> Clone for Keyspace<K, V> {
     fn clone(&self) -> Self {
-        Self::new(Arc::clone(&self.store), self.id, Arc::clone(&self.layout))
+        let unbound = Self::new(Arc::clone(&self.store), self.id, Arc::clone(&self.layout));
+        Self { binding: self.binding.clone(), ..unbound }
     }
 }
 
@@ -64,7 +69,21 @@ impl<K: KeyType, V: ValueType> Readable<K, V> for Keyspace<K, V> {
 
 impl<K, V> Keyspace<K, V> {
     pub(crate) fn new(store: Arc<Store>, id: KeyspaceId, layout: Arc<Layout>) -> Self {
-        Self { store, id, layout, types: PhantomData }
+        Self { store, id, layout, binding: None, types: PhantomData }
+    }
+
+    /// Makes the handle fail once another keyspace takes its name.
+    pub(crate) fn bound_to_name(self) -> Self {
+        Self { binding: self.store.bind(self.id, self.name()), ..self }
+    }
+
+    pub(super) fn binding(&self) -> Option<&Arc<Binding>> {
+        self.binding.as_ref()
+    }
+
+    /// Fails if the handle is stale in `view`, or without one in the latest state of this node.
+    pub(super) fn check_binding(&self, view: Option<&engine::View>) -> Result<()> {
+        self.binding().map_or(Ok(()), |binding| self.store.check_binding(binding, view))
     }
 
     pub(crate) fn layout(&self) -> &Arc<Layout> {
@@ -85,7 +104,8 @@ impl<K, V> Keyspace<K, V> {
     }
 
     fn check_exists(&self) -> Result<()> {
-        self.store.check_keyspace(self.id)
+        self.store.check_keyspace(self.id)?;
+        self.check_binding(None)
     }
 
     /// Returns the name under which this handle was opened. The handle stays with its keyspace if
@@ -220,7 +240,8 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn changes(&self, after: Position) -> Result<ChangeFeed<K, V>> {
-        ChangeFeed::new(Arc::clone(&self.store), after, Some(self.id))
+        let feed = ChangeFeed::new(Arc::clone(&self.store), after, Some(self.id))?;
+        self.check_binding(None).map(|()| feed)
     }
 
     /// Sets `key` to `value`. This removes any time to live that the key had.
@@ -410,8 +431,8 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
         // Each attempt of the transaction needs the key, but `impl AsKey` cannot be copied. The key
         // is therefore encoded once, and used through a handle that takes bytes as keys.
         let key = key.to_key()?;
-        let Self { store, id, layout, .. } = self.clone();
-        let by_bytes = Keyspace::<Bytes, V> { store, id, layout, types: PhantomData };
+        let Self { store, id, layout, binding, .. } = self.clone();
+        let by_bytes = Keyspace::<Bytes, V> { store, id, layout, binding, types: PhantomData };
         transact(&self.store, |tx| {
             if !is_expected(tx.get(&by_bytes, &key)?) {
                 return Ok(false);

@@ -142,6 +142,10 @@ impl Snapshot {
         self.now_ms
     }
 
+    pub(super) fn engine_view(&self) -> Result<&engine::View> {
+        self.view.as_deref().map_err(Error::clone)
+    }
+
     /// Returns the engine's view, unless the store is closed or the keyspace cannot be read in it.
     fn source(&self, keyspace: KeyspaceId) -> Result<&Arc<engine::View>> {
         self.store.lifecycle().check()?;

@@ -482,7 +482,14 @@ impl Transaction {
     }
 
     fn write<K, V>(&mut self, keyspace: &Keyspace<K, V>, edit: Edit<'_>) -> Result<()> {
-        self.open()?;
+        let open = self.open()?;
+
+        // The replicas do not check the handles of a command. No swap can come between its state
+        // and its writes.
+        if self.term.is_some() {
+            keyspace.id_in(self.store())?;
+            keyspace.check_binding(Some(&open.snapshot.view))?;
+        }
         self.batch.add(keyspace, edit, |op| {
             let mut workspace = lock(&self.workspace);
             workspace.writes.apply(op);
@@ -638,6 +645,10 @@ impl Transaction {
 
     pub(super) fn now_ms(&self) -> u64 {
         self.now_ms
+    }
+
+    pub(super) fn engine_view(&self) -> Result<&strandline_engine::View> {
+        self.open.as_ref().map(|open| &*open.snapshot.view).map_err(Error::clone)
     }
 
     fn source(&self, keyspace: KeyspaceId) -> Result<&OpenSnapshot> {

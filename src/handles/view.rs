@@ -71,6 +71,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
             Source::Snapshot(snapshot) => snapshot.rows(id, &keys)?,
             Source::Transaction(tx) => tx.rows(id, &keys)?,
         };
+        view.check_binding()?;
         view.decode_all(&keys, rows, view.now_ms())
     }
 
@@ -85,11 +86,12 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
 
         let id = view.id()?;
         let key = key.to_key()?;
-        match view.source {
-            Source::Latest => view.latest().has_row(id, &key),
-            Source::Snapshot(snapshot) => snapshot.has_row(id, &key),
-            Source::Transaction(tx) => tx.has_row(id, &key),
-        }
+        let has_row = match view.source {
+            Source::Latest => view.latest().has_row(id, &key)?,
+            Source::Snapshot(snapshot) => snapshot.has_row(id, &key)?,
+            Source::Transaction(tx) => tx.has_row(id, &key)?,
+        };
+        view.check_binding().map(|()| has_row)
     }
 
     /// Returns when `key` expires, or `None` if it does not exist or has no time to live.
@@ -283,10 +285,12 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
             }
             Source::Snapshot(snapshot) => snapshot,
             Source::Transaction(tx) => {
-                return tx.rows_async(id, keys, wanted, rows).await.map(|()| tx.now_ms());
+                tx.rows_async(id, keys, wanted, rows).await?;
+                return self.check_binding().map(|()| tx.now_ms());
             }
         };
-        snapshot.rows_async(id, keys, wanted, rows).await.map(|()| snapshot.now_ms())
+        snapshot.rows_async(id, keys, wanted, rows).await?;
+        snapshot.view(self.keyspace).check_binding().map(|()| snapshot.now_ms())
     }
 
     /// Returns the transaction that takes this read over, if it is a plain one in the closure of
@@ -328,6 +332,15 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         })
     }
 
+    /// Fails if the handle is stale. This follows the read, for which a replica has caught up.
+    fn check_binding(&self) -> Result<()> {
+        self.keyspace.check_binding(match self.source {
+            Source::Latest => None,
+            Source::Snapshot(snapshot) => Some(snapshot.engine_view()?),
+            Source::Transaction(tx) => Some(tx.engine_view()?),
+        })
+    }
+
     fn latest(&self) -> Snapshot {
         let store = self.keyspace.store();
         Snapshot::new(Arc::clone(store), store.view())
@@ -353,6 +366,7 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
             Source::Snapshot(snapshot) => snapshot.row(id, &key)?,
             Source::Transaction(tx) => tx.row(id, &key)?,
         };
+        self.check_binding()?;
         self.live(id, &key, row, self.now_ms())
     }
 
@@ -404,11 +418,12 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
             let bounds = layout.row_bounds(bounds);
             let joined = self.join();
             let view = self.within(&joined);
-            match view.source {
-                Source::Latest => self.latest().scan(id, bounds),
-                Source::Snapshot(snapshot) => snapshot.scan(id, bounds),
-                Source::Transaction(tx) => tx.scan(id, bounds),
-            }
+            let scan = match view.source {
+                Source::Latest => self.latest().scan(id, bounds)?,
+                Source::Snapshot(snapshot) => snapshot.scan(id, bounds)?,
+                Source::Transaction(tx) => tx.scan(id, bounds)?,
+            };
+            view.check_binding().map(|()| scan)
         })
     }
 }

@@ -140,6 +140,10 @@ pub(crate) struct Layered {
 }
 
 impl Read for Layered {
+    fn find_keyspace(&self, name: &str) -> Option<KeyspaceId> {
+        self.view.keyspace(name)
+    }
+
     fn has_keyspace(&self, keyspace: KeyspaceId) -> bool {
         self.view.has_keyspace(keyspace)
     }

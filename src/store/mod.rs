@@ -55,6 +55,7 @@ use self::cold_reads::{ColdReads, Lookups};
 use self::journal::{Journal, PageCache};
 use self::log::Log;
 use self::queue::Queue;
+use self::write::binding::Binding;
 use self::write::writer::Writer;
 use self::write::{Action, Write, lock, waiting};
 use crate::keys::losses::Losses;
@@ -440,6 +441,20 @@ impl Store {
     /// the view is missing from it too, but reads as empty.
     pub(crate) fn check_keyspace_in(&self, view: &View, keyspace: KeyspaceId) -> Result<()> {
         if view.has_keyspace(keyspace) { Ok(()) } else { self.check_keyspace(keyspace) }
+    }
+
+    /// Returns the binding for a new handle of `keyspace`.
+    pub(crate) fn bind(&self, keyspace: KeyspaceId, name: &str) -> Option<Arc<Binding>> {
+        Binding::new(self.writer_unchecked().engine(), keyspace, name)
+    }
+
+    /// Fails if a handle is stale in `view`, or without one in the latest state of this node.
+    pub(crate) fn check_binding(&self, binding: &Binding, view: Option<&View>) -> Result<()> {
+        let writer = self.writer_unchecked();
+        match view {
+            Some(view) => binding.check_in(writer.engine(), view),
+            None => binding.check(writer.engine()),
+        }
     }
 
     /// Commits a write after all async writes that were submitted before it.

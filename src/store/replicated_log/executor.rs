@@ -39,6 +39,7 @@ use super::format::{
     encode_failure, is_request, malformed,
 };
 use super::handler::HandlerState;
+use super::proof::has_reads;
 use super::sessions::{Sessions, Standing};
 use crate::keys::overlay::Layered;
 use crate::store::write::command::{Context, Effect, Obstacle, PendingWrites};
@@ -225,9 +226,11 @@ impl CommandExecutor {
             Body::Write { .. } if canary!("library/command-misses-pending-writes") => {}
             Body::Write { proof, batch } => self.predict_write(proof, batch, round),
             Body::Claim { .. } => {}
-            Body::Keyspace(_) | Body::Command { .. } | Body::Result { .. } | Body::ResetTime => {
-                self.stop_predicting()
-            }
+            Body::Keyspace(_)
+            | Body::Ingest { .. }
+            | Body::Command { .. }
+            | Body::Result { .. }
+            | Body::ResetTime => self.stop_predicting(),
         }
     }
 
@@ -345,7 +348,7 @@ impl Executor for CommandExecutor {
 
     fn is_brief(&self, request: &[u8]) -> bool {
         request.len() <= BRIEF_LEN_MAX
-            && matches!(body_of_request(request), Some(Body::Write { proof: [], .. }))
+            && matches!(body_of_request(request), Some(Body::Write { proof, .. }) if !has_reads(proof))
     }
 }
 

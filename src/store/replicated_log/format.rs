@@ -65,6 +65,7 @@ const TAG_CLAIM: u8 = 8;
 const TAG_COMMAND: u8 = 9;
 const TAG_RESULT: u8 = 10;
 const TAG_RESET_TIME: u8 = 11;
+const TAG_INGEST: u8 = 12;
 
 /// The way in which the replicas remember the requests of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -179,6 +180,8 @@ pub(crate) enum Body<'a> {
     Claim { id: LockId, length_ms: u32, claim: Claim },
     /// Has the effect of a `KEYSPACE` entry with this command.
     Keyspace(&'a [u8]),
+    /// Like `Keyspace`, for an ingestion that takes effect only if its proof still holds.
+    Ingest { proof: &'a [u8], command: &'a [u8] },
     /// A command for the program's machine. The leader logs a `Result` in its place. `version` is
     /// that of the sender's machine, and a repetition has already been lost with a leader.
     Command { version: u32, is_repetition: bool, bytes: &'a [u8] },
@@ -205,6 +208,11 @@ impl<'a> Body<'a> {
             }
             Body::Keyspace(command) => {
                 out.push(TAG_KEYSPACE);
+                out.extend_from_slice(command);
+            }
+            Body::Ingest { proof, command } => {
+                out.push(TAG_INGEST);
+                put_bytes(out, proof);
                 out.extend_from_slice(command);
             }
             Body::Command { version, is_repetition, bytes } => {
@@ -242,6 +250,11 @@ impl<'a> Body<'a> {
             [TAG_KEYSPACE] => {
                 engine::decode_keyspace_command(input.0)?;
                 Body::Keyspace(input.0)
+            }
+            [TAG_INGEST] => {
+                let proof = input.bytes()?;
+                engine::decode_keyspace_command(input.0)?;
+                Body::Ingest { proof, command: input.0 }
             }
             [TAG_COMMAND] => Body::Command {
                 version: input.u32()?,
@@ -288,6 +301,8 @@ pub(crate) enum Outcome {
     Conflict = 1,
     /// The detail is the number of a keyspace that does not exist.
     NoKeyspace = 2,
+    /// The detail is a name in the proof that belongs to another keyspace.
+    Replaced = 10,
     /// A command has failed. The detail says why.
     Failed = 8,
     /// The replicas no longer have the session, or the reply for this number. The request was not
@@ -437,14 +452,15 @@ impl<'a> Input<'a> {
 
     fn outcome(&mut self) -> engine::Result<Outcome> {
         use Outcome::*;
-        const ALL: [Outcome; 7] = [Done, Conflict, NoKeyspace, Failed, Expired, Early, NoMachine];
+        const ALL: [Outcome; 8] =
+            [Done, Conflict, NoKeyspace, Replaced, Failed, Expired, Early, NoMachine];
 
         let [code] = self.array()?;
         let outcome = ALL.into_iter().find(|outcome| *outcome as u8 == code);
         outcome.ok_or_else(|| malformed(format!("unknown outcome {code}")))
     }
 
-    fn bytes(&mut self) -> engine::Result<&'a [u8]> {
+    pub(super) fn bytes(&mut self) -> engine::Result<&'a [u8]> {
         let len = self.u32()?;
         self.take(usize::try_from(len).unwrap_or(usize::MAX))
     }
@@ -471,7 +487,7 @@ mod tests {
     fn requests_and_replies_have_a_fixed_encoding() {
         let reads = ReadSet::new([(KeyspaceId(3), Bounds::default())].into_iter());
         let claim = Claim { reads, ..Claim::default() };
-        let golden: [(Body<'_>, &[u8]); 4] = [
+        let golden: [(Body<'_>, &[u8]); 5] = [
             (
                 Body::Result { outcome: Outcome::Failed, detail: b"d", batch: b"b" },
                 b"\x0a\x08\x01\0\0\0db",
@@ -483,6 +499,10 @@ mod tests {
                   \x0c\0\0\0\x03\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0",
             ),
             (Body::Keyspace(b"\x02\x08\0\0\0"), b"\x05\x02\x08\0\0\0"),
+            (
+                Body::Ingest { proof: b"p", command: b"\x04\x08\0\0\0\0\0\0\0" },
+                b"\x0c\x01\0\0\0p\x04\x08\0\0\0\0\0\0\0",
+            ),
         ];
         let request = Request { session: 5, number: 6 };
         let prefix = b"\x05\0\0\0\0\0\0\0\x06\0\0\0\0\0\0\0\x07\0\0\0";
@@ -540,6 +560,10 @@ mod tests {
             assert_eq!(encode_failure(&failure), bytes);
             assert_eq!(format!("{:?}", decode_failure(bytes)), format!("{failure:?}"));
         }
+
+        let replaced = Reply { outcome: Outcome::Replaced, index: Index(3), detail: b"n".into() };
+        assert_eq!(replaced.encode(), b"\x0a\x03\0\0\0\0\0\0\0\x01\0\0\0n");
+        assert_eq!(Reply::decode(&replaced.encode()).unwrap(), replaced);
 
         let reply = Reply { outcome: Outcome::NoKeyspace, index: Index(3), detail: b"d".into() };
         assert_eq!(reply.encode(), b"\x02\x03\0\0\0\0\0\0\0\x01\0\0\0d");

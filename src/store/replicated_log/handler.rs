@@ -13,6 +13,7 @@
 //!    attempt.
 //! 3. A transaction is applied only if its proof still holds, which means that its reads would give
 //!    the same results now. No key that it saw may have expired by the time in the entry.
+//! 4. A write is refused if another keyspace has taken the name of a handle that it has used.
 //!
 //! A command arrives as its writes and its reply. No code of the program runs here, so nothing that
 //! the program does can make the replicas differ.
@@ -82,9 +83,13 @@ impl HandlerState {
     ) -> engine::Result<Verdict> {
         if !proof.is_empty() {
             let proof = Proof::decode(proof)?;
+            if let Some(name) = proof.replaced_name(state) {
+                return Ok((Outcome::Replaced, name.into()));
+            }
+
             let has_expired = proof.deadline.is_some_and(|deadline| deadline.has_passed(time_ms));
             let has_expired = has_expired && !canary!("library/deadline-ignored");
-            if has_expired || !self.holds(&proof, state, pending)? {
+            if has_expired || proof.part_count() > 0 && !self.holds(&proof, state, pending)? {
                 return Ok((Outcome::Conflict, Vec::new()));
             }
         }
@@ -223,6 +228,14 @@ impl RequestHandler {
             Body::Claim { id, length_ms, claim } => return Ok(self.announce(id, length_ms, claim)),
             Body::ResetTime => return Ok(DONE),
             Body::Keyspace(command) => return self.change_keyspaces(command, changes),
+            Body::Ingest { proof, command } => {
+                let verdict = self.state.validate(proof, &[], time_ms, changes, None)?;
+                return if verdict == DONE {
+                    self.change_keyspaces(command, changes)
+                } else {
+                    Ok(verdict)
+                };
+            }
             Body::Command { .. } => {
                 return Err(malformed("a command was logged without its result".into()));
             }
@@ -305,7 +318,7 @@ impl group::Application for RequestHandler {
             Some(Body::Write { batch, .. } | Body::Result { batch, .. }) => {
                 engine::Batch::decode(batch).flatten().any(|op| matches!(op.kind, OpKind::Put(_)))
             }
-            Some(Body::Keyspace(command)) => {
+            Some(Body::Keyspace(command) | Body::Ingest { command, .. }) => {
                 matches!(
                     engine::decode_keyspace_command(command),
                     Ok(KeyspaceCommand::Create(_) | KeyspaceCommand::Ingest(_))
@@ -390,7 +403,7 @@ pub(super) mod tests {
     };
 
     use super::super::format::{Label, opening_entry};
-    use super::super::proof::{limit, prove};
+    use super::super::proof::{add_name, limit, prove};
     use super::super::sessions::client::{Session, Setback};
     use super::*;
     use crate::keys::layout::Deadline;
@@ -638,6 +651,36 @@ pub(super) mod tests {
             assert_eq!(log.change_keyspaces((session, 5), &remove(3)), Outcome::Expired);
             assert_eq!(log.db.keyspace("kept"), Some(KeyspaceId(3)));
         }
+    }
+
+    /// The node that proposes a write may not have applied a swap that precedes it in the log.
+    #[test]
+    fn a_write_is_refused_once_another_keyspace_has_its_name_also_after_a_power_cut() {
+        let disk = SimulatedDisk::new(1);
+        let log = Log::open(&disk);
+        let session = log.session();
+        let [old, new] = ["a", "b"].map(|name| log.db.create_keyspace(name).unwrap());
+        let mut proof = Vec::new();
+        add_name(&mut proof, (old, "a"));
+        assert_eq!(proof, b"\0\0\0\0\0\0\0\0\x03\x02\0\0\0\x01\0\0\0a");
+        assert_eq!(log.put((session, 1), &proof, "before").outcome, Outcome::Done);
+
+        let first = engine::Rename { keyspace: old, from: "a", to: "b" };
+        let second = Some(engine::Rename { keyspace: new, from: "b", to: "a" });
+        let swap = engine::Renaming { first, second }.encode().unwrap();
+        assert_eq!(log.change_keyspaces((session, 2), &swap), Outcome::Done);
+        let refusal = log.put((session, 3), &proof, "after");
+        assert_eq!((refusal.outcome, &refusal.detail[..]), (Outcome::Replaced, &b"a"[..]));
+
+        let ingest = engine::Ingest { ranges: &[], source: engine::IngestSource::Staged(new) };
+        let command = &ingest.encode().unwrap()[engine::ENTRY_HEADER_LEN..];
+        let body = Body::Ingest { proof: &proof, command };
+        assert_eq!(log.send((session, 4), &body).outcome, Outcome::Replaced);
+
+        disk.power_cut();
+        let log = Log::open(&disk);
+        assert_eq!(log.put((session, 3), &proof, "after"), refusal);
+        assert_eq!(log.value(), "before");
     }
 
     #[test]

@@ -11,6 +11,9 @@
 //! A replica applies no other entry while it computes a hash. A long scan is therefore split into
 //! *parts* with a hash each, and the replica reads only the parts that [may have
 //! changed](super::recent).
+//!
+//! The proof of any write also has the [names](crate::store::write::binding) under which its
+//! keyspaces were opened, because another node may have swapped them.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -41,6 +44,8 @@ const OVERHEAD: usize = 64;
 
 /// A part starts with the byte 0 or 1, for `is_pending`. This value starts the deadline instead.
 const TAG_DEADLINE: u8 = 2;
+/// This value starts a keyspace and its name. The names come last.
+const TAG_NAME: u8 = 3;
 
 /// A decoded proof. An empty one has no parts, and always holds.
 #[derive(Default)]
@@ -50,6 +55,8 @@ pub(crate) struct Proof {
     pub reads: ReadSet,
     /// The transaction is valid only in an entry from before this time.
     pub deadline: Option<Deadline>,
+    /// The write is valid only while none of these names belongs to another keyspace.
+    names: Vec<(KeyspaceId, String)>,
     parts: Vec<Part>,
 }
 
@@ -98,6 +105,21 @@ pub(crate) fn limit(mut proof: Vec<u8>, deadline: Deadline) -> Vec<u8> {
     proof
 }
 
+/// Adds the name of a keyspace to an encoded proof, which may be empty.
+pub(crate) fn add_name(proof: &mut Vec<u8>, (keyspace, name): (KeyspaceId, &str)) {
+    if proof.is_empty() {
+        proof.extend_from_slice(&0_u64.to_le_bytes());
+    }
+    proof.push(TAG_NAME);
+    proof.extend_from_slice(&keyspace.0.to_le_bytes());
+    put_bytes(proof, name.as_bytes());
+}
+
+/// Returns whether an encoded proof is that of a write which has read something.
+pub(crate) fn has_reads(proof: &[u8]) -> bool {
+    proof.get(size_of::<u64>()).is_some_and(|tag| *tag != TAG_NAME)
+}
+
 impl Proof {
     pub(crate) fn decode(bytes: &[u8]) -> engine::Result<Self> {
         if bytes.is_empty() {
@@ -109,10 +131,18 @@ impl Proof {
         let mut ranges = Vec::new();
         let mut parts = Vec::new();
         let mut deadline = None;
+        let mut names = Vec::new();
         while !input.0.is_empty() {
             let [tag] = input.array()?;
             if tag == TAG_DEADLINE {
                 deadline = Some(Deadline(input.u64()?));
+                continue;
+            }
+            if tag == TAG_NAME {
+                names.push((
+                    KeyspaceId(input.u32()?),
+                    String::from_utf8_lossy(input.bytes()?).into(),
+                ));
                 continue;
             }
 
@@ -127,7 +157,16 @@ impl Proof {
         if reads.ranges() != ranges {
             return Err(malformed("the ranges of a proof overlap or are out of order".into()));
         }
-        Ok(Self { at, reads, deadline, parts })
+        Ok(Self { at, reads, deadline, names, parts })
+    }
+
+    /// Returns a name that belongs to another keyspace in `state`, although its own still exists.
+    pub(crate) fn replaced_name(&self, state: &dyn Read) -> Option<&str> {
+        let is_replaced = |(keyspace, name): &&(KeyspaceId, String)| {
+            state.find_keyspace(name).is_some_and(|holder| holder != *keyspace)
+                && state.has_keyspace(*keyspace)
+        };
+        self.names.iter().find(is_replaced).map(|(_, name)| name.as_str())
     }
 
     pub(crate) fn part_count(&self) -> usize {

@@ -31,6 +31,7 @@
 //!
 //! Lock order: `last_token`, the group's locks, the state of the queue.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::ops::Range;
@@ -54,6 +55,7 @@ use super::format::{
     request_of_reply_key, upkeep_entry,
 };
 use super::host::Host;
+use super::proof::add_name;
 use super::sessions::client::{BACKLOG_LEN_MAX, Session, Setback};
 use super::sessions::upkeep::Schedule;
 use super::window::{self, Next, Window};
@@ -321,8 +323,9 @@ impl Proposer {
         // The upkeep comes last, because the leader postpones the commands that follow it.
         drop(state);
         let requests = requests.into_iter().map(|(label, write, lost_leaders)| {
-            let mut entry = label.new_entry(body_len_max(&write));
-            encode_into(&mut entry, &write, lost_leaders);
+            let proof = proof_of(&write, self.host.engine());
+            let mut entry = label.new_entry(body_len_max(&write) + proof.len());
+            encode_into(&mut entry, &write, &proof, lost_leaders);
             entry
         });
         let entries = opening.into_iter().chain(requests).chain(upkeep.map(upkeep_entry)).collect();
@@ -435,6 +438,9 @@ impl Proposer {
                 Error::KeyspaceDropped {
                     name: Layout::decode(&name.unwrap_or_default()).name().into(),
                 }
+            }
+            Outcome::Replaced => {
+                Error::KeyspaceReplaced { name: String::from_utf8_lossy(detail).into() }
             }
             // Only a command fails, so this reply is garbled.
             Outcome::Failed => Error::Unknown,
@@ -849,7 +855,17 @@ impl CompletionSink for Signal {
     }
 }
 
-/// Returns about the length of the body for `write`, so that its entry is allocated once.
+/// Returns the conditions that the replicas check before they apply `write`.
+fn proof_of<'a>(write: &'a Write, engine: &engine::Engine) -> Cow<'a, [u8]> {
+    let mut proof = Cow::from(write.reads.as_ref().map_or(&[][..], |reads| &reads.proof));
+    for binding in write.bindings.iter().filter(|binding| !binding.is_name_reused(engine)) {
+        add_name(proof.to_mut(), binding.key());
+    }
+    proof
+}
+
+/// Returns about the length of the body for `write` without its proof, so that its entry is
+/// allocated once.
 fn body_len_max(write: &Write) -> usize {
     const FIELDS_LEN: usize = 8;
     let len = match &write.action {
@@ -857,14 +873,13 @@ fn body_len_max(write: &Write) -> usize {
         Action::Command(command) => command.bytes().len(),
         _ => 0,
     };
-    FIELDS_LEN + len + write.reads.as_ref().map_or(0, |reads| reads.proof.len())
+    FIELDS_LEN + len
 }
 
 /// Appends the body of the request for `write`, which has been lost with `lost_leaders` leaders.
-fn encode_into(entry: &mut Vec<u8>, write: &Write, lost_leaders: u32) {
+fn encode_into(entry: &mut Vec<u8>, write: &Write, proof: &[u8], lost_leaders: u32) {
     let enclosed = match &write.action {
         Action::Batch(batch) => {
-            let proof = write.reads.as_ref().map_or(&[][..], |reads| &reads.proof);
             return Body::Write { proof, batch: batch.encoded() }.encode_into(entry);
         }
         Action::Command(_)
@@ -887,6 +902,10 @@ fn encode_into(entry: &mut Vec<u8>, write: &Write, lost_leaders: u32) {
             engine::keyspace_create_entry(name).expect("the name was checked before it was queued")
         }
         Action::DropKeyspace(keyspace) => engine::keyspace_drop_entry(*keyspace),
+        Action::Entry(enclosed) if !proof.is_empty() => {
+            return Body::Ingest { proof, command: &enclosed[ENTRY_HEADER_LEN..] }
+                .encode_into(entry);
+        }
         Action::Entry(enclosed) => enclosed.clone(),
     };
 

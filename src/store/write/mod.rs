@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`writer`] | orders and validates all writes, and appends them to the log |
 //! | [`history`] | the keys of recent writes, against which transactions are validated |
+//! | [`binding`] | detects a handle whose keyspace has been replaced |
 //! | [`groups`] | lets one thread commit the small writes of several |
 //! | [`key_locks`] | the locks on keys, with a time limit, that keep a transaction from starving |
 //! | [`command`] | the commands of a program's state machine, and the pending writes that they read |
@@ -24,8 +25,10 @@ use strandline_engine::{ENTRY_HEADER_LEN, KeyspaceCommand, KeyspaceId};
 use crate::Durability;
 use crate::keys::layout::{Deadline, RESERVED_PREFIX};
 use crate::keys::overlay::Layered;
+use binding::Bindings;
 use history::{History, ReadSet, Watch};
 
+pub(crate) mod binding;
 pub(crate) mod command;
 pub(crate) mod groups;
 pub(crate) mod history;
@@ -53,6 +56,8 @@ pub(crate) struct Write {
     pub durability: Durability,
     /// The reads that must still be valid at the commit. It is `None` for an unconditional write.
     pub reads: Option<Reads>,
+    /// The names that must not belong to other keyspaces at the commit.
+    pub bindings: Bindings,
     /// The expiring keyspaces in which it deletes keys, and so may leave their index rows behind.
     pub orphans_in: Vec<KeyspaceId>,
     /// Set when a write other than a batch enters the WAL of a local store. From then on, an
@@ -129,6 +134,7 @@ impl Write {
             action,
             durability: Durability::Disk,
             reads: None,
+            bindings: Bindings::default(),
             orphans_in: Vec::new(),
             is_appended: AtomicBool::new(false),
         }

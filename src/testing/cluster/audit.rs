@@ -36,7 +36,7 @@ use crate::store::replicated_log::format::{
 };
 use crate::store::replicated_log::handler::RequestHandler;
 use crate::store::replicated_log::host::CheckReply;
-use crate::store::replicated_log::proof::Proof;
+use crate::store::replicated_log::proof::{Proof, has_reads};
 use crate::store::write::command::Failure;
 use crate::store::write::lock;
 use crate::{CommandError, Error, Result};
@@ -255,9 +255,9 @@ impl Audit {
                     *self.runs_due.entry(bytes.to_vec()).or_default() += 1;
                     ((self.types(process).command)(bytes), Some(bytes.to_vec()))
                 }
-                Body::Write { proof: [], .. } => (format!("write {id}"), None),
+                Body::Write { proof, .. } if !has_reads(proof) => (format!("write {id}"), None),
                 Body::Write { .. } => (format!("transaction {id}"), None),
-                Body::Keyspace(_) => (format!("keyspace change {id}"), None),
+                Body::Keyspace(_) | Body::Ingest { .. } => (format!("keyspace change {id}"), None),
                 Body::ResetTime => (format!("reset of the time {id}"), None),
                 Body::Claim { .. } | Body::Result { .. } => (format!("claim {id}"), None),
             };
@@ -368,7 +368,7 @@ impl Audit {
                 let proof = Proof::decode(proof)?;
                 let is_late =
                     proof.deadline.is_some_and(|end| end.has_passed(entry.header.time_ms));
-                Ok(!is_late && proof.holds(state, None)?)
+                Ok(!is_late && proof.replaced_name(state).is_none() && proof.holds(state, None)?)
             }
             // These failures do not come from the machine.
             Body::Result { outcome: Outcome::Failed, detail, .. }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use strandline::{Bytes, Change, Db, Error, Position, Readable};
+use futures_lite::future::block_on;
+use strandline::{Bytes, Change, Db, Error, Keyspace, Machine, Position, Readable, Transaction};
 
 use super::open;
 use crate::PATIENCE;
@@ -17,9 +18,9 @@ fn renamed_keyspaces_keep_their_pairs_types_and_handles() {
     // Under this name, the types are recorded only as a hash.
     let long = "n".repeat(228);
     db.rename_keyspace("users", &long).unwrap();
+    old.delete(3).unwrap();
     db.swap_keyspaces(&long, "draft").unwrap();
     db.rename_keyspace(&long, "users").unwrap();
-    old.delete(3).unwrap();
 
     let refused = [
         db.rename_keyspace("users", "draft"),
@@ -92,4 +93,102 @@ fn the_feed_names_a_keyspace_as_it_was_called_at_the_time() {
     ] {
         assert_eq!(feed.next_timeout(PATIENCE).unwrap().unwrap().changes, [expected]);
     }
+}
+
+#[test]
+fn a_handle_fails_once_another_keyspace_is_moved_into_its_place() {
+    let replacements: [fn(&Db) -> strandline::Result<()>; 2] = [
+        |db| db.swap_keyspaces("users", "next"),
+        |db| db.rename_keyspace("users", "old").and_then(|()| db.rename_keyspace("next", "users")),
+    ];
+    let (place, db) = open();
+    let other = place.elsewhere(&db);
+    for replace in replacements {
+        let kept = db.keyspace("users").unwrap();
+        kept.put("ada", "old").unwrap();
+        other.keyspace("next").unwrap().put("ada", "new").unwrap();
+
+        let before = db.snapshot();
+        let mut batch = db.batch();
+        batch.put(&kept, "bob", "").unwrap();
+        let mut tx = db.transaction();
+        tx.put(&kept, "bob", "").unwrap();
+        let [small, large] = [1, 1 << 20].map(|len| {
+            let mut ingestion = db.ingest();
+            ingestion.put(&kept, "bob", vec![7; len]).map(|()| ingestion).unwrap()
+        });
+        replace(&other).unwrap();
+
+        let outcomes = [
+            kept.put("bob", ""),
+            block_on(kept.delete_async("ada")),
+            batch.commit().map(drop),
+            tx.commit().map(drop),
+            small.commit().map(drop),
+            large.commit().map(drop),
+            kept.get("ada").map(drop),
+            kept.contains_key("ada").map(drop),
+            kept.multi_get(&["ada"]).map(drop),
+            kept.first().map(drop),
+            block_on(kept.get_async("ada")).map(drop),
+            block_on(async { kept.iter_async().await.next().await.unwrap().map(drop) }),
+            kept.compare_and_swap("ada", None, None).map(drop),
+            kept.estimate_count(..).map(drop),
+            kept.changes(db.position()).map(drop),
+            db.snapshot().get(&kept, "ada").map(drop),
+        ];
+        for (case, outcome) in outcomes.into_iter().enumerate() {
+            let is_stale =
+                matches!(&outcome, Err(Error::KeyspaceReplaced { name }) if name == "users");
+            assert!(is_stale, "case {case}: {outcome:?}");
+        }
+
+        let users = db.keyspace("users").unwrap();
+        assert_eq!(before.get(&kept, "ada").unwrap().unwrap(), "old");
+        assert_eq!(before.get(&users, "ada").unwrap().unwrap(), "new");
+        db.drop_keyspace(&kept).unwrap();
+        assert!(matches!(kept.get("ada"), Err(Error::KeyspaceDropped { .. })));
+        assert_eq!(users.get("ada").unwrap().unwrap(), "new");
+    }
+}
+
+#[test]
+fn a_handle_that_was_opened_between_two_swaps_fails_after_the_second() {
+    let (_place, db) = open();
+    for name in ["live", "standby"] {
+        db.keyspace(name).unwrap();
+    }
+    db.swap_keyspaces("live", "standby").unwrap();
+    let handles = ["live", "standby"].map(|name| db.keyspace(name).unwrap());
+    db.swap_keyspaces("live", "standby").unwrap();
+
+    for handle in handles {
+        assert!(matches!(handle.put("key", ""), Err(Error::KeyspaceReplaced { .. })));
+    }
+}
+
+#[test]
+fn a_command_cannot_write_through_a_handle_from_before_a_swap() {
+    struct Marker(Keyspace);
+
+    impl Machine for Marker {
+        type Command = ();
+        type Reply = ();
+        type Error = Error;
+
+        fn apply(&self, tx: &mut Transaction, (): ()) -> strandline::Result<()> {
+            tx.put(&self.0, "mark", "")
+        }
+    }
+
+    let (place, db) = open();
+    let register = |db: &Db| db.register(Marker(db.keyspace("marks").unwrap())).unwrap();
+    let _others: Vec<_> = place.other_nodes().iter().map(register).collect();
+    let marker = register(&db);
+    db.keyspace("next").unwrap();
+    db.swap_keyspaces("marks", "next").unwrap();
+
+    let error = marker.execute(&()).unwrap_err();
+    assert!(error.to_string().contains("open the keyspace again"), "{error}");
+    assert!(!db.keyspace("next").unwrap().contains_key("mark").unwrap());
 }

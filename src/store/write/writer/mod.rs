@@ -392,6 +392,11 @@ impl Writer {
         write_set: &WriteSet,
         claims: Claims,
     ) -> Result<(), Obstacle> {
+        // A renaming holds `order` exclusively until it is visible, so none can follow this check.
+        for binding in write.bindings.iter() {
+            binding.check(&self.engine)?;
+        }
+
         if let Some(reads) = &write.reads {
             self.check_history(reads)?;
             if self.log.is_outdated(reads)? || self.has_expired(write) {
