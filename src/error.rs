@@ -19,8 +19,9 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Another write changed data that the transaction had read. Run the transaction again.
-    #[error("the transaction conflicts with a concurrent write; run it again")]
+    /// Another write changed data that the transaction had read, or that the ingestion was to
+    /// delete. Run it again.
+    #[error("the transaction or ingestion conflicts with a concurrent write; run it again")]
     Conflict,
     /// The closure of [`transact`](crate::Db::transact) has written to its store without its
     /// transaction or has begun another one, or a command has used its store without its

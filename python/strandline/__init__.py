@@ -396,8 +396,9 @@ class Keyspace(_Writes, _Reads, MutableMapping[bytes, bytes]):
     def ingest(self) -> Batch:
         """Starts a batch without a limit on its size, which is fastest if its keys ascend.
 
-        It must delete the ranges of a keyspace before it writes keys there. A change feed reports a
-        large one as one range for each keyspace."""
+        It must delete the ranges of a keyspace before it writes keys there. Its end raises `ConflictError` if
+        another write has changed those ranges since. A change feed reports a large one as one range for each keyspace.
+        """
         return Batch(self._source.ingest(), self._keyspace)
 
     def snapshot(self) -> Snapshot:

@@ -6,7 +6,7 @@ class Error(Exception):
 
 
 class ConflictError(Error):
-    """Another write changed what the transaction had read. Run the transaction again."""
+    """Another write changed what the transaction had read, or the ingestion was to delete. Run it again."""
 
 
 class NestedTransactionError(Error):

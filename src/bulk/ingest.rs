@@ -24,11 +24,14 @@ use std::time::Duration;
 use strandline_engine as engine;
 use strandline_engine::{Index, Ingest, IngestSource, KeyspaceId, Op, OpKind, TableIngestion};
 
+use crate::bulk::deleted_ranges::DeletedRanges;
 use crate::bulk::temporary::Temporary;
 use crate::handles::closure;
 use crate::keys::layout::{Layout, split_index_key};
 use crate::keys::range::Bounds;
+use crate::store::Store;
 use crate::store::cleaning::abandoned;
+use crate::store::write::binding::Bindings;
 use crate::store::write::ingestion_space::Staged;
 use crate::store::write::{Action, Write};
 use crate::{
@@ -61,6 +64,8 @@ pub struct Ingestion {
     batch_size: usize,
     targets: BTreeMap<KeyspaceId, Target>,
     range_deletions: usize,
+    /// `None` until the first range deletion.
+    deleted: Option<DeletedRanges>,
     /// `None` until the first batch is full. After an error, all later calls return that error.
     sink: Result<Option<Sink>>,
 }
@@ -134,6 +139,7 @@ impl Db {
             batch_size: BATCH_SIZE_MAX.min(memtable_size / BATCHES_PER_MEMTABLE),
             targets: BTreeMap::new(),
             range_deletions: 0,
+            deleted: None,
             sink: Ok(None),
         }
     }
@@ -167,7 +173,9 @@ impl Ingestion {
         self.add(keyspace, Extent::Key, |batch| batch.delete(keyspace, key))
     }
 
-    /// Deletes the keys that are in `range` just before the commit.
+    /// Deletes the keys in `range`. If another write changes that range after the ingestion's first
+    /// range deletion, the commit fails with [`Error::Conflict`] instead of deleting that write.
+    /// From then on, the ingestion keeps old data from being freed, like a snapshot.
     ///
     /// # Errors
     ///
@@ -178,7 +186,8 @@ impl Ingestion {
         keyspace: &Keyspace<K, V>,
         range: impl KeyRange<K>,
     ) -> Result<()> {
-        let target = self.targets.get(&keyspace.id_in(self.db.store())?);
+        let id = keyspace.id_in(self.db.store())?;
+        let target = self.targets.get(&id);
         if target.is_some_and(|target| target.has_keys) {
             return Err(Error::InvalidArgument(format!(
                 "an ingestion must delete ranges of keyspace {:?} before it writes keys there",
@@ -190,7 +199,13 @@ impl Ingestion {
             return Err(Error::InvalidArgument(reason));
         }
 
+        let keys = Bounds::of(&range)?;
+        let begin = || DeletedRanges::begin(self.db.store());
+        let first = self.deleted.is_none().then(begin).transpose()?;
         self.add(keyspace, Extent::Range, |batch| batch.delete_range(keyspace, range))?;
+
+        let deleted = self.deleted.take().or(first).expect("one of them has a snapshot");
+        self.deleted.insert(deleted).add(id, keyspace.layout(), keys);
         self.range_deletions += 1;
         Ok(())
     }
@@ -255,7 +270,8 @@ impl Ingestion {
     /// # Errors
     ///
     /// Those of a write to a [`Keyspace`](Keyspace#errors). [`Error::DiskFull`] also means that
-    /// another replica has no room for the data.
+    /// another replica has no room for the data. [`Error::Conflict`] if another write has changed a
+    /// [deleted range](Self::delete_range).
     ///
     /// # Limitations
     ///
@@ -266,6 +282,9 @@ impl Ingestion {
     /// - If the disk fills up during the commit, a local store stops, and completes the ingestion
     ///   when it is opened with enough space. A replica retries by itself. Until it has the space,
     ///   it gives up leadership and its own requests fail.
+    /// - In a replicated store, the commit reads the deleted ranges, and is validated like a
+    ///   [transaction](crate::Transaction#limitations) that has scanned them. To replace a large
+    ///   keyspace of a busy store, ingest into a new one and [swap](Db::swap_keyspaces) the two.
     pub fn commit(mut self) -> Result<Position> {
         self.db.store().lifecycle().check()?;
         closure::check_outside(self.db.store())?;
@@ -275,9 +294,7 @@ impl Ingestion {
                 "without a sink, the batch holds the whole ingestion"
             );
             let (batch, orphans_in) = self.batch.take();
-            let bindings = self.batch.bindings().clone();
-            let write = Write { bindings, orphans_in, ..Write::durable(Action::Batch(batch)) };
-            return self.db.store().commit(write);
+            return self.last_write(orphans_in).commit(|| Action::Batch(batch.clone()), |_| ());
         };
         let sink = self.drain_into(Some(sink))?;
 
@@ -292,13 +309,53 @@ impl Ingestion {
 
         let orphaned = self.targets.iter().filter(|(_, target)| target.has_orphans);
         let orphans_in = orphaned.map(|(keyspace, _)| *keyspace).collect();
-        let bindings = self.batch.bindings().clone();
-        let write = |entry| Write { bindings, orphans_in, ..Write::durable(Action::Entry(entry)) };
+        let write = self.last_write(orphans_in);
         match sink {
             Sink::Tables(tables) => commit_tables(&self.db, *tables, &ranges, write),
             Sink::Staged { keyspace, batches } => {
                 commit_staged(&self.db, keyspace, &batches, &ranges, write)
             }
+        }
+    }
+
+    fn last_write(&mut self, orphans_in: Vec<KeyspaceId>) -> LastWrite {
+        LastWrite {
+            store: Arc::clone(self.db.store()),
+            bindings: self.batch.bindings().clone(),
+            orphans_in,
+            deleted: self.deleted.take(),
+        }
+    }
+}
+
+/// The write that commits an ingestion, without its action.
+struct LastWrite {
+    store: Arc<Store>,
+    bindings: Bindings,
+    orphans_in: Vec<KeyspaceId>,
+    deleted: Option<DeletedRanges>,
+}
+
+impl LastWrite {
+    /// `on_attempt` is shown each write before it is committed. At most the last one is appended.
+    fn commit(
+        self,
+        action: impl Fn() -> Action,
+        mut on_attempt: impl FnMut(&Arc<Write>),
+    ) -> Result<Position> {
+        let mut attempt = |reads| {
+            let write = Arc::new(Write {
+                reads,
+                bindings: self.bindings.clone(),
+                orphans_in: self.orphans_in.clone(),
+                ..Write::durable(action())
+            });
+            on_attempt(&write);
+            self.store.commit(write)
+        };
+        match self.deleted {
+            Some(deleted) => deleted.commit(&self.store, attempt),
+            None => attempt(None),
         }
     }
 }
@@ -359,12 +416,12 @@ impl Sink {
 /// error or panic follows. Otherwise dropping this removes them.
 struct Committing {
     tables: Option<TableIngestion>,
-    write: Arc<Write>,
+    write: Option<Arc<Write>>,
 }
 
 impl Drop for Committing {
     fn drop(&mut self) {
-        if self.write.is_appended.load(Ordering::Acquire)
+        if self.write.as_ref().is_some_and(|write| write.is_appended.load(Ordering::Acquire))
             && let Some(tables) = self.tables.take()
         {
             tables.keep();
@@ -376,12 +433,13 @@ fn commit_tables(
     db: &Db,
     mut tables: TableIngestion,
     ranges: &engine::Batch,
-    write: impl FnOnce(Vec<u8>) -> Write,
+    write: LastWrite,
 ) -> Result<Position> {
     assert!(!db.store().writer()?.log().is_replicated(), "other replicas would lack these tables");
     let entry = tables.finish(ranges)?;
-    let committing = Committing { tables: Some(tables), write: Arc::new(write(entry)) };
-    db.store().commit(Arc::clone(&committing.write))
+    let mut committing = Committing { tables: Some(tables), write: None };
+    write
+        .commit(|| Action::Entry(entry.clone()), |write| committing.write = Some(Arc::clone(write)))
 }
 
 fn commit_staged(
@@ -389,7 +447,7 @@ fn commit_staged(
     staging: Temporary,
     batches: &Staged,
     ranges: &engine::Batch,
-    write: impl FnOnce(Vec<u8>) -> Write,
+    write: LastWrite,
 ) -> Result<Position> {
     let writer = db.store().writer()?;
 
@@ -408,7 +466,7 @@ fn commit_staged(
 
     let source = IngestSource::Staged(staging.id());
     let entry = Ingest { ranges: ranges.encoded(), source }.encode()?;
-    let outcome = match db.store().commit(write(entry)) {
+    let outcome = match write.commit(|| Action::Entry(entry.clone()), |_| ()) {
         Err(Error::Unknown) => resolve(db, &staging),
         outcome => outcome,
     };

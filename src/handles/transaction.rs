@@ -116,12 +116,52 @@ struct Savepoint {
 type OwnDeadlines = RedBlackTreeSetSync<(KeyspaceId, Deadline, Vec<u8>)>;
 
 /// A snapshot for which the writer keeps the history of later writes.
-pub(super) struct OpenSnapshot {
+pub(crate) struct OpenSnapshot {
     snapshot: Layered,
     /// The sequence number of the last write in the snapshot. Later writes can cause a conflict.
     sequence: u64,
     is_speculative: bool,
     store: Arc<Store>,
+}
+
+impl OpenSnapshot {
+    /// Takes a snapshot with every acknowledged write.
+    pub(crate) fn begin(store: &Arc<Store>) -> Result<Self> {
+        let (snapshot, sequence) = store.writer()?.begin()?;
+        Ok(Self { snapshot, sequence, is_speculative: false, store: Arc::clone(store) })
+    }
+
+    pub(crate) fn state(&self) -> &Layered {
+        &self.snapshot
+    }
+
+    /// Returns what the writer needs to validate that `set` is unchanged since this snapshot.
+    pub(crate) fn reads(
+        &self,
+        set: ReadSet,
+        deadline: Deadline,
+        on_conflict: OnConflict,
+    ) -> Result<Option<Reads>> {
+        if set.ranges().is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Reads {
+            // The history lacks the writes of other nodes, so the replicas validate the reads
+            // again, by the hashes in this proof.
+            #[cfg(feature = "replicated")]
+            proof: match self.store.replica() {
+                Some(_) => proof::limit(proof::prove(&set, &self.snapshot)?, deadline),
+                None => Vec::new(),
+            },
+            set,
+            snapshot: self.snapshot.clone(),
+            sequence: self.sequence,
+            is_speculative: self.is_speculative,
+            on_conflict,
+            deadline,
+            watch: std::sync::OnceLock::new(),
+        }))
+    }
 }
 
 impl Drop for OpenSnapshot {
@@ -615,23 +655,8 @@ impl Transaction {
         let deadline = workspace.deadline.filter(|_| has_writes).unwrap_or(Deadline::NEVER);
         drop(workspace);
 
-        if needs_check && !set.ranges().is_empty() {
-            write.reads = Some(Reads {
-                // The history lacks the writes of other nodes, so the replicas validate the reads
-                // again, by the hashes in this proof.
-                #[cfg(feature = "replicated")]
-                proof: match open.store.replica() {
-                    Some(_) => proof::limit(proof::prove(&set, &open.snapshot)?, deadline),
-                    None => Vec::new(),
-                },
-                set,
-                snapshot: open.snapshot.clone(),
-                sequence: open.sequence,
-                is_speculative: open.is_speculative,
-                on_conflict,
-                deadline,
-                watch: std::sync::OnceLock::new(),
-            });
+        if needs_check {
+            write.reads = open.reads(set, deadline, on_conflict)?;
         }
         Ok((open, write))
     }

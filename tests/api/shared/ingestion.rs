@@ -147,3 +147,44 @@ fn a_feed_finds_an_ingested_keyspace_that_has_been_swapped_since() {
     }
     assert!(feed.keyspace("absent").unwrap().is_none());
 }
+
+#[test]
+fn an_ingestion_conflicts_with_a_later_write_to_a_range_that_it_deletes() {
+    let (place, db) = open();
+    let other = place.elsewhere(&db);
+    let keyspaces = [db.keyspace("plain").unwrap(), db.expiring_keyspace("expiring").unwrap()];
+    for (index, value) in keyspaces.iter().flat_map(|index| [(index, vec![]), (index, large())]) {
+        let rival = other.keyspace(index.name()).unwrap();
+        for (key, conflicts, expected) in [("bob", true, "bob old"), ("zoe", false, "ada zoe")] {
+            rival.delete_range(..).unwrap();
+            let mut ingestion = db.ingest();
+            rival.put("old", "").unwrap();
+            ingestion.delete_range(index, .."z").unwrap();
+            ingestion.put(index, "ada", &value).unwrap();
+
+            rival.put(key, "").unwrap();
+            assert_eq!(matches!(ingestion.commit(), Err(Error::Conflict)), conflicts);
+            assert_eq!(keys(rival.iter()), expected);
+        }
+    }
+}
+
+#[test]
+fn the_deletion_of_expired_keys_does_not_fail_an_ingestion() {
+    let (_place, db) = open();
+    let cache: Keyspace = db.expiring_keyspace("cache").unwrap();
+    for value in [vec![], large()] {
+        cache.put("lasting", "").unwrap();
+        let mut feed = cache.changes(db.position()).unwrap();
+        cache.put_with_ttl("brief", "", Duration::from_secs(1)).unwrap();
+
+        let mut ingestion = db.ingest();
+        ingestion.delete_range(&cache, ..).unwrap();
+        ingestion.put(&cache, "new", value).unwrap();
+        let purged = [Change::Delete { keyspace: "cache".into(), key: "brief".into() }];
+        wait_for(|| feed.try_next().unwrap().filter(|commit| commit.changes == purged));
+
+        ingestion.commit().unwrap();
+        assert_eq!(keys(cache.iter()), "new");
+    }
+}

@@ -1,0 +1,119 @@
+//! Keeps an ingestion from deleting what others write while it is being filled.
+//!
+//! The ranges that it deletes count as the reads of a transaction, which begins with its first range
+//! deletion. Its commit is validated like that of any transaction, so a later write to those ranges
+//! is a conflict.
+//!
+//! The background purge writes there too, when it deletes expired keys. That must not fail the
+//! ingestion, or one that replaces a cache would never succeed. After a conflict in an expiring
+//! keyspace, the ingestion therefore holds the writers of its ranges back, and compares the live
+//! keys with those of its snapshot. If they are equal, it tries again from the new snapshot.
+
+use std::sync::Arc;
+
+use strandline_engine::KeyspaceId;
+
+use crate::handles::transaction::OpenSnapshot;
+use crate::keys::layout::{Deadline, Layout};
+use crate::keys::overlay::Layered;
+use crate::keys::range::Bounds;
+use crate::store::Store;
+use crate::store::write::history::ReadSet;
+use crate::store::write::key_locks::{Claim, TIME_LIMIT_MIN};
+use crate::store::write::writer::Reach;
+use crate::store::write::{OnConflict, Reads, waiting};
+use crate::{Error, Position, Result};
+
+/// The most attempts after the first. Each holds its key lock for twice as long as the one before
+/// has taken, so the second normally succeeds.
+const RETRIES_MAX: usize = 8;
+
+/// The ranges that an ingestion deletes, and the state in which it began to do so.
+pub(super) struct DeletedRanges {
+    snapshot: OpenSnapshot,
+    ranges: Vec<DeletedRange>,
+}
+
+struct DeletedRange {
+    keyspace: KeyspaceId,
+    layout: Arc<Layout>,
+    /// The rows of the keys, without the index of deadlines.
+    rows: Bounds,
+}
+
+impl DeletedRanges {
+    pub(super) fn begin(store: &Arc<Store>) -> Result<Self> {
+        Ok(Self { snapshot: OpenSnapshot::begin(store)?, ranges: Vec::new() })
+    }
+
+    pub(super) fn add(&mut self, keyspace: KeyspaceId, layout: &Arc<Layout>, keys: Bounds) {
+        let rows = layout.row_bounds(keys);
+        self.ranges.push(DeletedRange { keyspace, layout: Arc::clone(layout), rows });
+    }
+
+    /// Calls `commit` with the reads that its write must have, until it has no needless conflict.
+    pub(super) fn commit(
+        mut self,
+        store: &Arc<Store>,
+        mut commit: impl FnMut(Option<Reads>) -> Result<Position>,
+    ) -> Result<Position> {
+        let set =
+            ReadSet::new(self.ranges.iter().map(|range| (range.keyspace, range.rows.clone())));
+        let mut attempt = |snapshot: &OpenSnapshot| {
+            commit(snapshot.reads(set.clone(), Deadline::NEVER, OnConflict::Wait)?)
+        };
+        match attempt(&self.snapshot) {
+            Err(Error::Conflict) if self.ranges.iter().any(|range| range.layout.expires()) => {}
+            outcome => return outcome,
+        }
+
+        let writer = store.writer()?;
+        let reach = if writer.log().is_replicated() { Reach::AllNodes } else { Reach::ThisProcess };
+        let mut claim = Claim::default();
+        claim.extend(&set, &ReadSet::default());
+
+        let mut time_limit = TIME_LIMIT_MIN;
+        for _ in 0..RETRIES_MAX {
+            let key_lock = writer.key_lock(reach);
+            key_lock.acquire(&claim, time_limit)?;
+            let began = waiting::now();
+
+            let later = OpenSnapshot::begin(store)?;
+            let now_ms = store.now_ms();
+            for range in &self.ranges {
+                if !range.has_same_keys(self.snapshot.state(), later.state(), now_ms)? {
+                    return Err(Error::Conflict);
+                }
+            }
+
+            self.snapshot = later;
+            match attempt(&self.snapshot) {
+                Err(Error::Conflict) => time_limit = time_limit.max(2 * waiting::since(began)),
+                outcome => return outcome,
+            }
+        }
+        Err(Error::Conflict)
+    }
+}
+
+impl DeletedRange {
+    /// Returns whether two states have the same pairs here, apart from those that have expired.
+    fn has_same_keys(&self, old: &Layered, new: &Layered, now_ms: u64) -> Result<bool> {
+        let live_pairs = |state| {
+            self.rows.pairs(state, self.keyspace).filter_map(|pair| {
+                let live = pair.map_err(Error::from).and_then(|(key, row)| {
+                    Ok(self.layout.live(row, now_ms)?.map(|entry| (key, entry)))
+                });
+                live.transpose()
+            })
+        };
+
+        let mut found = live_pairs(new);
+        for pair in live_pairs(old) {
+            if found.next().transpose()? != Some(pair?) {
+                return Ok(false);
+            }
+        }
+        Ok(found.next().transpose()?.is_none())
+    }
+}
