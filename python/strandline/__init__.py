@@ -9,13 +9,15 @@ All objects can be shared between threads, whose writes share fsyncs.
 
 from __future__ import annotations
 
+import inspect
 import os
 import weakref
 from collections.abc import Callable, ItemsView, Iterator, Mapping, MutableMapping, ValuesView
 from os import PathLike
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
-from . import _native
+from . import _blocks, _native
 from .errors import (
     BackupError,
     ChangesTrimmedError,
@@ -32,6 +34,7 @@ from .errors import (
     ReadOnlyError,
     StorageError,
     UnavailableError,
+    UncommittedWarning,
     UnknownOutcomeError,
 )
 
@@ -40,7 +43,7 @@ __all__ = [
     "Recovery", "Snapshot", "Transaction",
     "BackupError", "ChangesTrimmedError", "ClosedError", "ConflictError", "CorruptionError", "DiskFullError", "Error",
     "ForkedError", "IncompatibleError", "LockedError", "NestedTransactionError", "NotErasedError", "ReadOnlyError",
-    "StorageError", "UnavailableError", "UnknownOutcomeError",
+    "StorageError", "UnavailableError", "UncommittedWarning", "UnknownOutcomeError",
 ]  # fmt: skip
 
 _T = TypeVar("_T")
@@ -59,12 +62,23 @@ class _Handle:
         raise TypeError(f"cannot pickle a {type(self).__name__}: it exists only in this process; pass its keyspace")
 
     def __copy__(self: _Self) -> _Self:
-        return type(self)(self._source, self._keyspace)
+        raise TypeError(
+            f"cannot copy a {type(self).__name__}: the copy would write to the original; "
+            "use dict(), snapshot() or checkpoint() of the store"
+        )
+
+    def __deepcopy__(self: _Self, memo: object) -> _Self:
+        return self.__copy__()
 
     def _on(self: _Self, keyspace: Keyspace) -> _Self:
         if not isinstance(keyspace, Keyspace):
             raise TypeError(f"expected a Keyspace, not {type(keyspace).__name__}")
-        return type(self)(self._source, keyspace._keyspace)
+        return self._with(keyspace._keyspace)
+
+    def _with(self: _Self, keyspace: _native.Keyspace) -> _Self:
+        other = object.__new__(type(self))
+        vars(other).update(vars(self), _keyspace=keyspace)
+        return other
 
 
 class _Items(ItemsView[bytes, bytes]):
@@ -110,13 +124,15 @@ class Cursor:
 
 class _Reads(_Handle, Mapping[bytes, bytes]):
     def __getitem__(self, key: bytes) -> bytes:
-        value: bytes | None = self._source.get(self._keyspace, key)
+        # The test spares the most frequent read a call.
+        source = _blocks.reader(self._source) if _blocks.entered.get() else self._source
+        value: bytes | None = source.get(self._keyspace, key)
         if value is None:
             raise KeyError(key)
         return value
 
     def __contains__(self, key: object) -> bool:
-        return bool(self._source.contains(self._keyspace, key))
+        return bool(_blocks.reader(self._source).contains(self._keyspace, key))
 
     def __iter__(self) -> Iterator[bytes]:
         return (key for key, _ in self.sizes())
@@ -126,7 +142,7 @@ class _Reads(_Handle, Mapping[bytes, bytes]):
 
     def __len__(self) -> int:
         """Counts the keys, which reads all of them."""
-        return int(self._source.scan(self._keyspace, (None, None)).sizes().count())
+        return int(_blocks.reader(self._source).scan(self._keyspace, (None, None)).sizes().count())
 
     def __bool__(self) -> bool:
         return next(self.sizes(), None) is not None
@@ -141,19 +157,19 @@ class _Reads(_Handle, Mapping[bytes, bytes]):
         self, start: bytes | None = None, end: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterates over the pairs from `start` up to but excluding `end`, as of this moment."""
-        pairs = self._source.scan(self._keyspace, (start, end))
+        pairs = _blocks.reader(self._source).scan(self._keyspace, (start, end))
         return iter(lambda: pairs.step(reverse), None)
 
     def sizes(
         self, start: bytes | None = None, end: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, int]]:
         """Like `range`, but yields the length of each value. Large values are not read."""
-        sizes = self._source.scan(self._keyspace, (start, end)).sizes()
+        sizes = _blocks.reader(self._source).scan(self._keyspace, (start, end)).sizes()
         return iter(lambda: sizes.step(reverse), None)
 
     def cursor(self, start: bytes | None = None, end: bytes | None = None) -> Cursor:
         """Returns a cursor over the pairs from `start` up to but excluding `end`, as of this moment."""
-        return Cursor(self._source.cursor(self._keyspace, (start, end)))
+        return Cursor(_blocks.reader(self._source).cursor(self._keyspace, (start, end)))
 
     def prefix(self, prefix: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Iterates over the pairs whose keys start with `prefix`."""
@@ -162,33 +178,56 @@ class _Reads(_Handle, Mapping[bytes, bytes]):
 
 
 class _Writes(_Handle):
+    def _writer(self) -> Any:
+        if _blocks.entered.get():
+            _blocks.check_outside(self._source)
+        return self._source
+
     def __setitem__(self, key: bytes, value: bytes) -> None:
-        self.put(key, value)
+        self._writer().put(self._keyspace, key, value, None)
 
     def put(self, key: bytes, value: bytes, *, ttl: float | None = None) -> None:
         """Sets `key` to `value`. In an expiring keyspace, the key disappears after `ttl` seconds."""
-        self._source.put(self._keyspace, key, value, ttl)
+        self._writer().put(self._keyspace, key, value, ttl)
 
     def discard(self, key: bytes) -> None:
         """Deletes `key` without reading whether it exists."""
-        self._source.delete(self._keyspace, key)
+        self._writer().delete(self._keyspace, key)
 
     def delete_range(self, start: bytes | None = None, end: bytes | None = None) -> None:
         """Deletes the keys from `start` up to but excluding `end`, without reading them."""
-        self._source.delete_range(self._keyspace, (start, end))
+        self._writer().delete_range(self._keyspace, (start, end))
 
     def clear(self) -> None:
         self.delete_range()
 
 
 class _Atomic(_Writes):
-    """Commits at the end of a `with` block, unless the block raises an exception."""
+    """Commits at the end of its outermost `with` block, unless one of its blocks raises an exception."""
+
+    def __init__(self, store: _native.Store, source: Any, keyspace: _native.Keyspace) -> None:
+        super().__init__(source, keyspace)
+        self._unit = _blocks.Unit(store, source, is_transaction=isinstance(self, Transaction))
+
+    def _writer(self) -> Any:
+        self._unit.note_write()
+        return self._source
 
     def __enter__(self: _Unit) -> _Unit:
+        self._unit.enter()
         return self
 
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
-        self._source.end(kind is None)
+        if not self._unit.leave(kind is None):
+            return
+
+        commits = False
+        try:
+            if kind is None:
+                self._unit.check_committable()
+                commits = True
+        finally:
+            self._source.end(commits)
 
     def on(self: _Unit, keyspace: Keyspace) -> _Unit:
         """Returns the part of this batch or transaction that concerns another keyspace."""
@@ -202,6 +241,9 @@ class Snapshot(_Reads):
         """Returns another keyspace at the same point in time."""
         return self._on(keyspace)
 
+    def __copy__(self) -> Snapshot:
+        return self._with(self._keyspace)
+
 
 class Batch(_Atomic):
     """Writes that take effect atomically, at the end of a `with` block."""
@@ -211,7 +253,11 @@ class Batch(_Atomic):
 
 
 class Transaction(_Atomic, _Reads, MutableMapping[bytes, bytes]):
-    """A serializable transaction. The end of its `with` block may raise `ConflictError`."""
+    """A serializable transaction. The end of its `with` block may raise `ConflictError`.
+
+    Within the block, a read of the store is a read of the transaction, and a write to the store raises
+    `NestedTransactionError`. That holds only for the block's own thread and `asyncio` task.
+    """
 
     def __delitem__(self, key: bytes) -> None:
         self[key]
@@ -300,6 +346,7 @@ class _Store(_native.Store):
     """Remembers where it was opened, so that its handles can be pickled."""
 
     path: str
+    is_read_only: bool
     is_replica: bool
     is_stale: bool
     is_simulated: bool
@@ -333,6 +380,21 @@ def _unpickle(path: str, is_stale: bool, name: str | None) -> Keyspace:
         return (Db if name is None else Keyspace)(unopened, unopened)
 
 
+def _check_has_run(body: Callable[..., object], result: object) -> None:
+    """Raises if calling `body` has only created a coroutine or a generator."""
+    if not isinstance(result, (CoroutineType, AsyncGeneratorType, GeneratorType)):
+        return
+    # An ordinary function may return a generator over what it has read.
+    if isinstance(result, GeneratorType) and not inspect.isgeneratorfunction(body):
+        return
+
+    if isinstance(result, CoroutineType):
+        result.close()
+    raise TypeError(
+        "transact cannot run an async or generator function; pass an ordinary one, or use `with db.transaction()`"
+    )
+
+
 class Keyspace(_Writes, _Reads, MutableMapping[bytes, bytes]):
     """An ordered mapping from bytes to bytes. Each method is atomic.
 
@@ -360,8 +422,8 @@ class Keyspace(_Writes, _Reads, MutableMapping[bytes, bytes]):
         name = None if isinstance(self, Db) else self._keyspace.name()
         return _unpickle, (store.path, store.is_stale, name)
 
-    def __deepcopy__(self: _Self, memo: object) -> _Self:
-        return self.__copy__()
+    def __copy__(self) -> Keyspace:
+        return self._with(self._keyspace) if self._source.is_read_only else super().__copy__()
 
     def __delitem__(self, key: bytes) -> None:
         self.transact(lambda tx: tx.__delitem__(key))
@@ -391,7 +453,7 @@ class Keyspace(_Writes, _Reads, MutableMapping[bytes, bytes]):
 
     def batch(self) -> Batch:
         """Starts a batch, for use in a `with` statement."""
-        return Batch(self._source.batch(), self._keyspace)
+        return Batch(self._source, self._writer().batch(), self._keyspace)
 
     def ingest(self) -> Batch:
         """Starts a batch without a limit on its size, which is fastest if its keys ascend.
@@ -399,7 +461,7 @@ class Keyspace(_Writes, _Reads, MutableMapping[bytes, bytes]):
         It must delete the ranges of a keyspace before it writes keys there. Its end raises `ConflictError` if
         another write has changed those ranges since. A change feed reports a large one as one range for each keyspace.
         """
-        return Batch(self._source.ingest(), self._keyspace)
+        return Batch(self._source, self._writer().ingest(), self._keyspace)
 
     def snapshot(self) -> Snapshot:
         """Returns a view with every write that has been acknowledged."""
@@ -407,11 +469,27 @@ class Keyspace(_Writes, _Reads, MutableMapping[bytes, bytes]):
 
     def transaction(self) -> Transaction:
         """Starts a transaction, for use in a `with` statement. `transact` handles conflicts for you."""
-        return Transaction(self._source.transaction(), self._keyspace)
+        return Transaction(self._source, self._writer().transaction(), self._keyspace)
 
     def transact(self, body: Callable[[Transaction], _T]) -> _T:
-        """Calls `body` with a transaction and commits it. After a conflict, it calls `body` again."""
-        return self._source.transact(lambda tx: body(Transaction(tx, self._keyspace)))
+        """Calls `body` with a transaction and commits it. After a conflict, it calls `body` again.
+
+        `body` is covered like the block of a `Transaction`. It cannot be an `async def` or a generator function.
+        """
+
+        def attempt(native: _native.Transaction) -> _T:
+            tx = Transaction(self._source, native, self._keyspace)
+            tx._unit.enter()
+            try:
+                result = body(tx)
+            finally:
+                tx._unit.leave(True)
+            _check_has_run(body, result)
+            tx._unit.check_committable()
+            return result
+
+        result: _T = self._writer().transact(attempt)
+        return result
 
     def changes(self, after: int) -> Feed:
         """Follows the commits after the position `after`. A `Db` reports those of all keyspaces."""
@@ -460,24 +538,24 @@ class Db(Keyspace):
 
     def rename_keyspace(self, old: str, new: str) -> None:
         """Renames a keyspace atomically. Its handles stay with it."""
-        self._source.rename_keyspace(old, new)
+        self._writer().rename_keyspace(old, new)
 
     def copy_keyspace(self, source: str, new: str) -> None:
         """Creates a copy of a keyspace, which appears whole or not at all."""
-        self._source.copy_keyspace(source, new)
+        self._writer().copy_keyspace(source, new)
 
     def swap_keyspaces(self, a: str, b: str) -> None:
         """Exchanges the names of two keyspaces atomically. Each keeps its pairs.
 
         Open the names again afterwards. Earlier handles raise `ClosedError`, but `drop_keyspace` still takes them.
         """
-        self._source.swap_keyspaces(a, b)
+        self._writer().swap_keyspaces(a, b)
 
     def keyspace_names(self) -> list[str]:
         return self._source.keyspace_names()
 
     def drop_keyspace(self, keyspace: Keyspace) -> None:
-        self._source.drop_keyspace(self._on(keyspace)._keyspace)
+        self._writer().drop_keyspace(self._on(keyspace)._keyspace)
 
     def erase_deleted(self) -> None:
         """Removes from this node's files every value that was deleted, overwritten or expired before the call.
@@ -613,10 +691,11 @@ def open(
     tunings = [(name, *options) for name, options in (keyspaces or {}).items()]
     store = _Store(path, flags, limits, retain_commits, replicated._node if replicated else None, tunings)
     store.path = os.path.realpath(path)
+    store.is_read_only = read_only or stale
     store.is_replica = replicated is not None
     store.is_stale = stale
     store.is_simulated = _native.is_in_crash_test()
-    if not (read_only or stale or store.is_simulated):
+    if not (store.is_read_only or store.is_simulated):
         _writers[os.getpid(), store.path] = store
     return Db(store, store.default_keyspace())
 

@@ -1,5 +1,8 @@
 """The exceptions of a store. A wrong type raises `TypeError`, and an invalid value `ValueError`."""
 
+import sys
+import warnings
+
 
 class Error(Exception):
     """The base class. A write that fails has had no effect, unless its class says otherwise."""
@@ -10,7 +13,7 @@ class ConflictError(Error):
 
 
 class NestedTransactionError(Error):
-    """The body of `transact` has called a method that runs a transaction of its own. Use the outer one."""
+    """The block or function of a transaction has written to its store directly, or has begun another transaction."""
 
 
 class ClosedError(Error, ValueError):
@@ -64,3 +67,12 @@ class BackupError(Error):
 
 class StorageError(Error):
     """The disk failed. The write may or may not take effect."""
+
+
+class UncommittedWarning(ResourceWarning):
+    """A batch or transaction was written outside of a `with` statement, so its writes were never committed."""
+
+
+# Python hides a `ResourceWarning` by default, but this one means that writes are lost.
+if not sys.warnoptions:
+    warnings.filterwarnings("default", category=UncommittedWarning)

@@ -1,7 +1,6 @@
 """Tests of the Python package. Run `python -m unittest discover python/tests` after installing it."""
 
 import _thread
-import copy
 import multiprocessing
 import operator
 import os
@@ -136,7 +135,8 @@ class Store(Case):
 
         with self.assertRaises(strandline.ConflictError), db.transaction() as tx:
             tx[b"copy"] = tx[b"key"]
-            db[b"key"] = b"changed"
+            with ThreadPoolExecutor(1) as other:
+                other.submit(db.put, b"key", b"changed").result()
 
     def test_a_rollback_undoes_the_writes_since_a_savepoint(self):
         db = self.open()
@@ -327,7 +327,6 @@ class Store(Case):
         with multiprocessing.get_context("spawn").Pool(1) as pool:
             for handle in handles:
                 self.assertRaisesRegex(TypeError, "cannot pickle", pool.map_async(len, [handle]).get, 60)
-            self.assertEqual(copy.deepcopy(replicated)[b"key"], b"value")
 
             replicated.close()
             self.assertEqual(pool.map_async(len, [self.open(node_path, stale=True)]).get(60), [1])

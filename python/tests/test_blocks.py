@@ -1,0 +1,179 @@
+"""Tests of what the block or function of a transaction covers, and of handles that are misused."""
+
+import asyncio
+import copy
+import socket
+import subprocess
+import sys
+import tempfile
+import unittest
+import warnings
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import strandline
+
+
+def on_other_thread(call: Callable[..., object], *arguments: object) -> None:
+    with ThreadPoolExecutor(1) as other:
+        other.submit(call, *arguments).result()
+
+
+class Local(unittest.TestCase):
+    def options(self) -> dict[str, Any]:
+        return {}
+
+    def directory(self) -> str:
+        directory = tempfile.TemporaryDirectory()
+        self.addCleanup(directory.cleanup)
+        return directory.name
+
+    def setUp(self) -> None:
+        self.db = strandline.open(self.directory(), **self.options())
+        self.addCleanup(self.db.close)
+        self.orders = self.db.keyspace("orders")
+
+    def test_a_read_of_the_store_is_a_read_of_the_transaction(self) -> None:
+        seen = []
+
+        def look(tx: strandline.Transaction) -> None:
+            seen.append(read(self.orders))
+            if len(seen) == 1:
+                on_other_thread(self.orders.put, b"1", b"")
+            tx[b"has looked"] = b""
+
+        reads: list[Callable[[strandline.Keyspace], object]] = [
+            lambda orders: orders.get(b"1") is not None,
+            lambda orders: b"1" in orders,
+            lambda orders: orders.cursor().seek_to_first() is not None,
+            lambda orders: len(list(orders.range())),
+            len,
+            bool,
+        ]
+        for read in reads:
+            self.orders.clear()
+            seen.clear()
+            self.db.transact(look)
+            self.assertEqual(seen, [False, True])
+
+            seen.clear()
+            with self.assertRaises(strandline.ConflictError), self.db.transaction() as tx:
+                look(tx)
+
+    def test_a_write_to_the_store_is_refused(self) -> None:
+        db = self.db
+        db[b"kept"] = b""
+        earlier = [db.batch(), db.transaction()]
+
+        def write(_: object) -> None:
+            calls: list[Callable[[], object]] = [
+                lambda: db.put(b"key", b""),
+                lambda: self.orders.update({b"key": b""}),
+                lambda: db.pop(b"kept"),
+                lambda: db.discard(b"kept"),
+                lambda: db.drop_keyspace(self.orders),
+                lambda: db.rename_keyspace("orders", "other"),
+                db.clear,
+                db.transaction,
+            ]
+            for call in calls:
+                self.assertRaisesRegex(strandline.NestedTransactionError, "tx.put", call)
+
+        db.transact(write)
+        with db.transaction() as tx:
+            write(tx)
+            for unit in earlier:
+                with self.assertRaises(strandline.NestedTransactionError), unit:
+                    unit[b"key"] = b""
+
+        db[b"later"] = b""
+        self.assertEqual((list(db), list(self.orders)), ([b"kept", b"later"], []))
+
+    def test_a_block_covers_only_its_own_task_and_store(self) -> None:
+        async def beside() -> None:
+            self.assertNotIn(b"own", self.db)
+            self.db[b"beside"] = b""
+
+        async def main() -> None:
+            with self.db.transaction() as tx, strandline.open(self.directory()) as other:
+                tx[b"own"] = other[b"key"] = b""
+                await asyncio.create_task(beside())
+                await asyncio.to_thread(self.db.put, b"thread", b"")
+                self.assertRaises(strandline.NestedTransactionError, self.db.put, b"key", b"")
+
+        asyncio.run(main())
+        self.assertEqual(list(self.db), [b"beside", b"own", b"thread"])
+
+    def test_only_the_outermost_block_commits(self) -> None:
+        def write(unit: strandline.Batch | strandline.Transaction) -> None:
+            with unit.on(self.orders) as part:
+                part[b"1"] = b""
+            unit[b"key"] = b""
+
+        for begin in (self.db.batch, self.db.transaction):
+            with self.assertRaises(KeyError), begin() as unit:
+                write(unit)
+                raise KeyError
+            with self.assertRaisesRegex(strandline.ClosedError, "inner block"), begin() as unit:
+                unit[b"key"] = b""
+                with self.assertRaises(KeyError), unit.on(self.orders) as part:
+                    part[b"half"] = b""
+                    raise KeyError
+        self.assertEqual((list(self.db), list(self.orders)), ([], []))
+
+        self.db.transact(write)
+        with self.db.batch().on(self.orders) as part:
+            part[b"2"] = b""
+        self.assertEqual((list(self.db), list(self.orders)), ([b"key"], [b"1", b"2"]))
+
+    def test_transact_refuses_a_function_that_would_not_run(self) -> None:
+        async def coroutine(tx: strandline.Transaction) -> None:
+            tx[b"key"] = b""
+
+        async def async_generator(tx: strandline.Transaction) -> AsyncIterator[None]:
+            yield
+
+        def generator(tx: strandline.Transaction) -> Iterator[None]:
+            yield
+
+        for body in (coroutine, lambda tx: coroutine(tx), async_generator, generator):
+            self.assertRaises(TypeError, self.db.transact, body)
+        self.assertEqual(list(self.db.transact(lambda tx: iter(tx))), [])
+
+    def test_only_a_handle_that_cannot_write_is_copied(self) -> None:
+        path = self.directory()
+        strandline.open(path).close()
+        for duplicate in (copy.copy, copy.deepcopy):
+            for handle in (self.db, self.orders, self.db.batch(), self.db.transaction()):
+                self.assertRaisesRegex(TypeError, "cannot copy", duplicate, handle)
+            with strandline.open(path, read_only=True) as reader:
+                self.assertEqual([dict(duplicate(reader)), dict(duplicate(reader.snapshot()))], [{}, {}])
+
+    def test_writes_without_a_block_warn(self) -> None:
+        for begin in (self.db.batch, self.db.ingest, self.db.transaction):
+            with self.assertWarns(ResourceWarning):
+                begin().on(self.orders)[b"key"] = b""
+
+            with warnings.catch_warnings(record=True) as caught:
+                warnings.simplefilter("always")
+                begin()
+                with begin() as unit:
+                    unit[b"key"] = b""
+                del unit
+            self.assertEqual(caught, [])
+
+
+class Replicated(Local):
+    def options(self) -> dict[str, Any]:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            address = f"127.0.0.1:{listener.getsockname()[1]}"
+        return {"replicated": strandline.Node(address, address, init=True)}
+
+
+class Program(unittest.TestCase):
+    def test_a_forgotten_batch_is_reported_with_default_options(self) -> None:
+        with tempfile.TemporaryDirectory() as path:
+            program = f"import strandline\nbatch = strandline.open({path!r}).batch()\nbatch[b'key'] = b''"
+            run = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+        self.assertIn("never committed", run.stderr)
