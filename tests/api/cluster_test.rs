@@ -91,6 +91,51 @@ fn an_order_book_keeps_the_orders_of_commands_and_transactions() {
     assert!(report.acknowledged > 500, "{report}");
 }
 
+#[test]
+#[ignore = "slow"]
+fn closures_of_concurrent_tasks_lose_no_update_with_plain_reads() {
+    let count = async |client: &Client<OrderBook, BTreeSet<u64>>| {
+        let db = client.db();
+        let counts = db.typed_keyspace::<u8, u64>("counts")?;
+        let increment = db.transact_async(move |tx| {
+            let count = counts.get(0)?.unwrap_or(0) + 1;
+            tx.put(&counts, 0, count).map(|()| count)
+        });
+
+        // The plain write shares its thread with the closure, but is not inside it.
+        let (count, put) = futures_lite::future::zip(increment, db.put_async("beside", "")).await;
+        assert!(!matches!(put, Err(Error::NestedTransaction)));
+        let count = count?;
+        assert!(client.notes(|seen| seen.insert(count)), "{count} was counted twice");
+        Ok::<(), Error>(())
+    };
+    cluster_test(OrderBook::open, count, |_, _| Ok(()));
+}
+
+/// A node often proposes a write before it has applied the swap that precedes it in the log.
+#[test]
+#[ignore = "slow"]
+fn no_write_reaches_a_keyspace_that_was_swapped_away_on_any_node() {
+    test_blocking(|client| {
+        let db = client.db();
+        let live = db.keyspace("live")?;
+        if client.random(4) == 0 {
+            return db.keyspace("standby").and_then(|_| db.swap_keyspaces("live", "standby"));
+        }
+
+        let mut batch = db.batch();
+        batch.delete(&live, "key")?;
+        let position = batch.commit()?;
+
+        // The feed names a keyspace as it was called at the commit.
+        if let Some(commit) = db.changes(Position(position.0 - 1))?.try_next()? {
+            let expected = Change::Delete { keyspace: "live".into(), key: "key".into() };
+            assert_eq!(commit.changes, [expected]);
+        }
+        Ok(())
+    });
+}
+
 fn test_blocking(client: fn(&Client<OrderBook>) -> Result<()>) {
     cluster_test(OrderBook::open, async move |own| client(own), |_, ()| Ok(()));
 }
