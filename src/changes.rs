@@ -594,7 +594,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             OpKind::Put(row) => {
                 let (deadline, value) = layout.split(row.to_vec().into())?;
                 let key = K::decode_key(key, &keyspace)?;
-                let value = self.store.losses().decode::<V>(value, op.keyspace, &keyspace, drop)?;
+                let value = self.store.losses().decode::<V>(value, op.keyspace, &keyspace)?;
                 Change::Put { keyspace, key, value, expires_at: deadline.to_time() }
             }
             OpKind::Delete => Change::Delete { key: K::decode_key(key, &keyspace)?, keyspace },

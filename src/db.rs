@@ -16,6 +16,7 @@ use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId};
 use crate::changes::skip_empty_entries;
 use crate::handles::closure;
 use crate::handles::retry::{transact, transact_async};
+use crate::handles::schemas;
 use crate::keys::layout::{Layout, TypeNames};
 use crate::read_only;
 use crate::store::cleaning::erase;
@@ -123,7 +124,12 @@ impl Db {
     /// than [`Bytes`] need the feature `typed`; see [`KeyType`] and [`ValueType`].
     ///
     /// The keyspace records the names of its types, without their modules, and can be opened only
-    /// with the same ones. Its own name is limited to 228 bytes.
+    /// with the same ones. After you rename a type, declare its original name with
+    /// [`with_type_name`](Db::with_type_name). The keyspace's own name is limited to 228 bytes.
+    ///
+    /// It also records the [shape of its keys](KeyType#changing-a-key-type) and the
+    /// [fields of its values](ValueType#unknown-fields). Opening it with a new version of a type is
+    /// therefore a write, unless the store is read-only.
     ///
     /// ```
     /// # let db = strandline::Db::temporary()?;
@@ -140,16 +146,6 @@ impl Db {
     /// # Errors
     ///
     /// The same as [`keyspace`](Db::keyspace).
-    ///
-    /// # Limitations
-    ///
-    /// Rust has no stable description of a type, so only the names are compared. After you rename
-    /// a type, declare its original name with [`with_type_name`](Db::with_type_name).
-    ///
-    /// If a key type keeps its name but its fields change, old keys give `WrongType` only if they
-    /// no longer decode. A `u32` that becomes an `i32` is misread. The stored bytes cannot show
-    /// that, because the format of keys has no type tags. Nor can the store save the shape of every
-    /// type: `serde` shows only the parts that one value uses. So give a changed type a new name.
     pub fn typed_keyspace<K: KeyType, V: ValueType>(&self, name: &str) -> Result<Keyspace<K, V>> {
         self.open_keyspace(&self.layout::<K, V>(name, false))
     }
@@ -161,8 +157,7 @@ impl Db {
     /// changes on disk, so programs from before and after the renaming can use the same keyspaces.
     /// Other handles are not affected. Chain the calls for several types.
     ///
-    /// `name` has no modules. For a generic type it includes the parameters, as in `Page<u64>`. The
-    /// store cannot check that `T` is encoded like the original type.
+    /// `name` has no modules. For a generic type it includes the parameters, as in `Page<u64>`.
     ///
     /// ```
     /// # use serde::{Deserialize, Serialize};
@@ -234,11 +229,21 @@ impl Db {
         self.open_keyspace(&self.layout::<K, V>(name, true))
     }
 
-    fn open_keyspace<K, V>(&self, wanted: &Layout) -> Result<Keyspace<K, V>> {
+    fn open_keyspace<K: KeyType, V: ValueType>(&self, wanted: &Layout) -> Result<Keyspace<K, V>> {
         wanted.check_name()?;
         let (id, found) = self.find_or_create(wanted)?;
         found.check(wanted)?;
-        Ok(self.handle(id, found))
+        self.typed_handle(id, found)
+    }
+
+    /// Like [`handle`](Self::handle), but first compares the types with the keyspace's schema.
+    pub(crate) fn typed_handle<K: KeyType, V: ValueType>(
+        &self,
+        id: KeyspaceId,
+        found: Layout,
+    ) -> Result<Keyspace<K, V>> {
+        let reserve = || self.reserve_internal_keyspace();
+        Ok(self.handle(id, schemas::adopt::<K, V>(self.store(), id, found, reserve)?))
     }
 
     /// Returns a handle of an existing keyspace. If its keys expire, this also starts the
@@ -273,8 +278,8 @@ impl Db {
     }
 
     /// A replicated store keeps its own rows in the first keyspace after the default one. A local
-    /// store creates that keyspace too and leaves it empty, so that it can later become a
-    /// replicated store.
+    /// store creates that keyspace too, for schemas, and so that it can later become a replicated
+    /// store.
     fn reserve_internal_keyspace(&self) -> Result<()> {
         let is_missing = self.store().engine()?.keyspace(INTERNAL_KEYSPACE).is_none();
         if is_missing && self.store().writer()?.log().is_local() {
@@ -321,7 +326,11 @@ impl Db {
             }
             id => {
                 self.store().current()?;
-                self.store().commit(Write::durable(Action::DropKeyspace(id))).map(drop)
+                self.store().commit(Write::durable(Action::DropKeyspace(id)))?;
+
+                // The drop has succeeded. A schema that stays behind is never read again.
+                let _ = schemas::delete(self.store(), id);
+                Ok(())
             }
         }
     }

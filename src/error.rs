@@ -40,7 +40,8 @@ pub enum Error {
     /// A key, value, batch, name, option or other argument is invalid or exceeds its limit.
     #[error("{0}")]
     InvalidArgument(String),
-    /// A keyspace was created with other types, or a stored key or value cannot be decoded.
+    /// A keyspace was created with other types, its key type has changed, or a stored key or value
+    /// cannot be decoded.
     #[error("keyspace {keyspace:?} holds data of another type: {reason}")]
     WrongType {
         /// The name of the keyspace.
@@ -48,10 +49,10 @@ pub enum Error {
         /// The mismatch.
         reason: String,
     },
-    /// A put could erase a stored field that this version of the value's type lacks. See
+    /// A write could erase a stored field that this version of the value's type lacks. See
     /// [unknown fields](crate::ValueType#unknown-fields).
     #[error(
-        "the put could erase the field `{field}` of a value in keyspace {keyspace:?}, which this \
+        "the write could erase the field `{field}` of a value in keyspace {keyspace:?}, which this \
          version of its type lacks; upgrade the program, or remove the field on purpose by \
          declaring it with its type and `#[serde(default, skip_serializing)]`"
     )]

@@ -396,7 +396,7 @@ fn decode_command<C: Serialize + DeserializeOwned>(
     }
 
     match value::decode_with_loss(bytes).map_err(|error| unrecognized(&error))? {
-        (_, Some(loss)) => Err(unrecognized(&format!("unknown field `{}`", loss.field))),
+        (_, Some(field)) => Err(unrecognized(&format!("unknown field `{field}`"))),
         (command, None) => Ok(command),
     }
 }

@@ -9,6 +9,7 @@ use strandline_engine::{KeyspaceId, Range, Read, Rename, Renaming, keyspace_crea
 
 use crate::bulk::temporary::Temporary;
 use crate::handles::closure;
+use crate::handles::schemas;
 use crate::keys::layout::Layout;
 use crate::store::cleaning::abandoned;
 use crate::store::write::{Action, Write};
@@ -31,7 +32,7 @@ impl Db {
     ) -> Result<Option<Keyspace<K, V>>> {
         let Some((id, found)) = self.find_visible(name)? else { return Ok(None) };
         found.check(&self.layout::<K, V>(name, false))?;
-        Ok(Some(self.handle(id, found)))
+        self.typed_handle(id, found).map(Some)
     }
 
     /// Opens an existing keyspace of any types as bytes, for example to list or
@@ -124,6 +125,7 @@ impl Db {
         // incomplete keyspace under the name `to`.
         let copy = Temporary::create(self, &layout.renamed(to))?;
         self.copy_rows(source, copy.id())?;
+        schemas::copy(self.store(), source, copy.id())?;
 
         self.commit_renaming(|| {
             self.store().check_keyspace(copy.id())?;

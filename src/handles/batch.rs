@@ -15,7 +15,9 @@ use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Op, OpKind};
 
 use super::closure;
+use super::fields::FieldCheck;
 use crate::keys::layout::{Deadline, index_key};
+use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::store::write::binding::Bindings;
@@ -45,6 +47,7 @@ pub struct Batch {
     /// Whether the time of an index row depends on its key, so that keys with the same time to live
     /// do not all become due at once. Without that, their index rows sort like the keys.
     spreads_index: bool,
+    fields: FieldCheck,
     durability: Durability,
 }
 
@@ -63,6 +66,7 @@ impl Batch {
             bindings: Bindings::default(),
             orphans_in: Vec::new(),
             spreads_index: true,
+            fields: FieldCheck::default(),
         }
     }
 
@@ -158,7 +162,7 @@ impl Batch {
         key: impl AsKey<K>,
         value: impl AsValue<V>,
     ) -> Result<()> {
-        self.add_put(keyspace, key.to_key()?, &value.to_value()?, None)
+        self.write(keyspace, Edit::Put(key.to_key()?, &value.to_value()?, None))
     }
 
     /// Sets `key` to `value` until `ttl` has passed, counted from this call. See
@@ -175,23 +179,22 @@ impl Batch {
         ttl: Duration,
     ) -> Result<()> {
         let deadline = Deadline::after(self.store.now_ms(), ttl);
-        self.add_put(keyspace, key.to_key()?, &value.to_value()?, Some(deadline))
+        self.write(keyspace, Edit::Put(key.to_key()?, &value.to_value()?, Some(deadline)))
     }
 
-    fn add_put<K, V: ValueType>(
+    /// See [`FieldCheck::check`].
+    pub(super) fn check_fields<K, V>(
         &mut self,
+        snapshot: Option<&Layered>,
         keyspace: &Keyspace<K, V>,
-        key: Cow<'_, [u8]>,
-        value: &[u8],
-        deadline: Option<Deadline>,
-    ) -> Result<()> {
-        // Once a read has ignored an unknown field of a typed value, a put could erase that field
-        // (see `keys::losses`). The check needs no round trip, because any value that was read
-        // through this node has been applied here.
-        if self.store.losses().has_any() {
-            keyspace.check_put(&self.store, &self.store.engine()?.view(), &key, value)?;
-        }
-        self.add(keyspace, Edit::Put(key, value, deadline), |_| ())
+        edit: &Edit<'_>,
+    ) -> Result<bool> {
+        self.fields.check(&self.store, snapshot, keyspace, edit)
+    }
+
+    fn write<K, V>(&mut self, keyspace: &Keyspace<K, V>, edit: Edit<'_>) -> Result<()> {
+        self.check_fields(None, keyspace, &edit)?;
+        self.add(keyspace, edit, |_| ())
     }
 
     /// Deletes `key`.
@@ -200,7 +203,7 @@ impl Batch {
     ///
     /// The same as [`put`](Batch::put).
     pub fn delete<K, V>(&mut self, keyspace: &Keyspace<K, V>, key: impl AsKey<K>) -> Result<()> {
-        self.add(keyspace, Edit::Delete(key.to_key()?), |_| ())
+        self.write(keyspace, Edit::Delete(key.to_key()?))
     }
 
     /// Deletes all keys in `range`, including those that this batch has put so far. See
@@ -226,7 +229,7 @@ impl Batch {
         keyspace: &Keyspace<K, V>,
         range: impl KeyRange<K>,
     ) -> Result<()> {
-        self.add(keyspace, Edit::DeleteRange(Bounds::of(&range)?), |_| ())
+        self.write(keyspace, Edit::DeleteRange(Bounds::of(&range)?))
     }
 
     /// Deletes all keys that start with `prefix`, like [`delete_range`](Batch::delete_range).
@@ -239,7 +242,7 @@ impl Batch {
         keyspace: &Keyspace<K, V>,
         prefix: impl AsPrefix<K>,
     ) -> Result<()> {
-        self.add(keyspace, Edit::DeleteRange(Bounds::of_prefix(&prefix.to_prefix()?)), |_| ())
+        self.write(keyspace, Edit::DeleteRange(Bounds::of_prefix(&prefix.to_prefix()?)))
     }
 
     /// Returns the number of operations. A put with a time to live counts as two.

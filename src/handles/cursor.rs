@@ -11,7 +11,7 @@ use strandline_engine::Direction;
 
 use super::iter::Scan;
 use crate::keys::layout::Layout;
-use crate::keys::range::Bounds;
+use crate::keys::range::{Bounds, seek_key};
 use crate::store::Lifecycle;
 use crate::{AsKey, Bytes, Error, KeyType, Result, ValueType};
 
@@ -93,13 +93,13 @@ impl<K: KeyType, V: ValueType> Cursor<K, V> {
 
     /// Moves to the first pair whose key is `key` or higher.
     pub fn seek(&mut self, key: impl AsKey<K>) -> Result<Option<Pair<K, V>>> {
-        let start = self.row_of(&key.to_key()?).start;
+        let start = self.row_of(&seek_key(&key)?).start;
         self.advance(Direction::Forward, Some(Bounds { start, end: None }))
     }
 
     /// Moves to the last pair whose key is `key` or lower.
     pub fn seek_for_prev(&mut self, key: impl AsKey<K>) -> Result<Option<Pair<K, V>>> {
-        let end = self.row_of(&key.to_key()?).end;
+        let end = self.row_of(&seek_key(&key)?).end;
         self.advance(Direction::Backward, Some(Bounds { start: Vec::new(), end }))
     }
 

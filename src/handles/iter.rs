@@ -55,7 +55,7 @@ pub(crate) struct Scan {
     /// The time by which keys count as expired.
     pub now_ms: u64,
     pub keyspace: KeyspaceId,
-    /// Remembers the stored fields that decoding has ignored, so that no later put erases them.
+    /// Remembers the stored fields that decoding has ignored, so that no later move erases them.
     pub losses: Arc<Losses>,
 }
 
@@ -70,11 +70,7 @@ impl Scan {
 
     /// Decodes the value of a row of the keyspace `name`.
     pub(super) fn decode<V: ValueType>(&self, content: Content, name: &str) -> Result<V::Owned> {
-        let decoded = self.losses.decode::<V>(content.into_value(), self.keyspace, name, |error| {
-            if let Some(recorder) = &self.recorder {
-                recorder.record_loss::<V>(error);
-            }
-        });
+        let decoded = self.losses.decode::<V>(content.into_value(), self.keyspace, name);
         decoded.inspect_err(|error| self.note_error(error))
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_engine as engine;
-use strandline_engine::{KeyspaceId, Range, Read};
+use strandline_engine::{KeyspaceId, Range};
 
 use crate::handles::retry::transact;
 use crate::handles::view::Source;
@@ -119,26 +119,6 @@ impl<K, V> Keyspace<K, V> {
     pub fn current_name(&self) -> String {
         let stored = self.store.keyspace_name(self.id);
         Layout::decode(stored.as_deref().unwrap_or(self.name())).name().into()
-    }
-}
-
-impl<K, V: ValueType> Keyspace<K, V> {
-    /// Fails if a put on top of `state` could erase a stored field that this version of `V` does
-    /// not know. The module [`losses`](crate::keys::losses) has the rules.
-    pub(super) fn check_put(
-        &self,
-        store: &Arc<Store>,
-        state: &impl Read,
-        key: &[u8],
-        value: &[u8],
-    ) -> Result<()> {
-        let id = self.id_in(store)?;
-        store.losses().check_put::<V>(value, id, self.name(), || {
-            let Some(row) = state.get(id, &self.layout.row_key(key.into()))? else {
-                return Ok(None);
-            };
-            Ok(self.layout.live(row, store.now_ms())?.map(|(_, replaced)| replaced))
-        })
     }
 }
 

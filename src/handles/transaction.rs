@@ -10,9 +10,8 @@
 //! but not visible yet. A *command*, which is a call of the program's `Machine`, also uses a
 //! transaction, but needs no validation.
 
-use std::any::TypeId;
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -59,7 +58,8 @@ const NOT_IN_HISTORY: u64 = u64::MAX;
 /// - An iterator includes the transaction's writes so far, but not those made while iterating.
 /// - Keys expire, and times to live start, by the time at which the transaction began. If a key
 ///   that it has seen expires before the commit, that is a conflict like a deletion.
-/// - A transaction that only reads or only writes never conflicts.
+/// - A transaction that only reads or only writes never conflicts. A put is also a read if its type
+///   [lacks a field](crate::ValueType#unknown-fields).
 /// - A write that restores the old value can still cause a conflict.
 /// - Writes to other keys cause no conflict, however many there are. After about 8 MiB of them,
 ///   counting their keys and 256 bytes for each commit, the commit repeats the transaction's reads.
@@ -194,9 +194,6 @@ struct Workspace {
     /// The expiring rows that the transaction has put itself. No other transaction can see them
     /// expire, so reading them does not set `deadline`.
     own_deadlines: OwnDeadlines,
-    /// The value types for which a read has dropped an unknown field, each with the error that a
-    /// put of that type gets.
-    losses: BTreeMap<TypeId, Error>,
     /// How often `writes` has returned to a savepoint.
     rollbacks: u64,
     /// In a command, the counter by which the leader tells that it does not hang.
@@ -287,7 +284,7 @@ impl Transaction {
         Self::of(store, begun)
     }
 
-    fn of(store: &Arc<Store>, begun: Result<(Layered, u64)>) -> Self {
+    pub(super) fn of(store: &Arc<Store>, begun: Result<(Layered, u64)>) -> Self {
         let writes = begun.as_ref().map(|(snapshot, _)| snapshot.overlay.clone());
         let workspace = Workspace { writes: writes.unwrap_or_default(), ..Workspace::default() };
 
@@ -457,7 +454,7 @@ impl Transaction {
         key: impl AsKey<K>,
         value: impl AsValue<V>,
     ) -> Result<()> {
-        self.write_put(keyspace, key.to_key()?, &value.to_value()?, None)
+        self.write(keyspace, Edit::Put(key.to_key()?, &value.to_value()?, None))
     }
 
     /// Sets `key` to `value` until `ttl` has passed. See [`Keyspace::put_with_ttl`].
@@ -481,7 +478,7 @@ impl Transaction {
     ) -> Result<()> {
         let deadline = Deadline::after(self.now_ms, ttl);
         let key = key.to_key()?;
-        self.write_put(keyspace, key.clone(), &value.to_value()?, Some(deadline))?;
+        self.write(keyspace, Edit::Put(key.clone(), &value.to_value()?, Some(deadline)))?;
 
         let id = keyspace.id_in(self.store())?;
         let row_key = keyspace.layout().row_key(key).into_owned();
@@ -503,24 +500,6 @@ impl Transaction {
         self.write(keyspace, Edit::DeleteRange(Bounds::of(&range)?))
     }
 
-    fn write_put<K, V: ValueType>(
-        &mut self,
-        keyspace: &Keyspace<K, V>,
-        key: Cow<'_, [u8]>,
-        value: &[u8],
-        deadline: Option<Deadline>,
-    ) -> Result<()> {
-        if self.store().losses().has_any() {
-            let loss = lock(&self.workspace).losses.get(&TypeId::of::<V>()).cloned();
-            let checked = match loss {
-                Some(error) => Err(error),
-                None => keyspace.check_put(self.store(), &self.open()?.snapshot, &key, value),
-            };
-            checked.inspect_err(|error| self.note_error(error))?;
-        }
-        self.write(keyspace, Edit::Put(key, value, deadline))
-    }
-
     fn write<K, V>(&mut self, keyspace: &Keyspace<K, V>, edit: Edit<'_>) -> Result<()> {
         let open = self.open()?;
 
@@ -530,6 +509,18 @@ impl Transaction {
             keyspace.id_in(self.store())?;
             keyspace.check_binding(Some(&open.snapshot.view))?;
         }
+
+        let snapshot = self.open.as_ref().ok().map(|open| &open.snapshot);
+        let checked = self.batch.check_fields(snapshot, keyspace, &edit);
+
+        // A newer program may still give the key a field before the commit.
+        if checked.inspect_err(|error| self.note_error(error))?
+            && let Edit::Put(key, ..) = &edit
+        {
+            let row_key = keyspace.layout().row_key(key.clone()).into_owned();
+            lock(&self.workspace).keys_read.insert((keyspace.id_in(self.store())?, row_key));
+        }
+
         self.batch.add(keyspace, edit, |op| {
             let mut workspace = lock(&self.workspace);
             workspace.writes.apply(op);
@@ -691,12 +682,6 @@ impl Transaction {
         lock(&self.workspace).record_live(keyspace, row_key, deadline);
     }
 
-    /// Records that decoding a `V` has ignored a stored field. A put of a `V` could erase that
-    /// field, so from now on it fails with `error` (see `keys::losses`).
-    pub(super) fn record_loss<V: ValueType>(&self, error: Error) {
-        lock(&self.workspace).losses.insert(TypeId::of::<V>(), error);
-    }
-
     /// Looks `key` up in the overlay. Returns `None` if it was not written, and `Some(None)` if it
     /// was deleted. Records the read, unless it can only have found the transaction's own write.
     fn written(
@@ -819,11 +804,6 @@ impl ScanRecorder {
     /// Like [`Transaction::note_error`].
     pub(crate) fn note_error(&self, error: &Error) {
         lock(&self.workspace).note_error(error);
-    }
-
-    /// Like [`Transaction::record_loss`].
-    pub(crate) fn record_loss<V: ValueType>(&self, error: Error) {
-        lock(&self.workspace).losses.insert(TypeId::of::<V>(), error);
     }
 
     /// Begins to record another range. The keys that were passed so far stay read.

@@ -389,17 +389,11 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     }
 
     /// Decodes a value. If `V` ignores a stored field, this records that *loss*, so that a later
-    /// put cannot erase the field (see `keys::losses`).
+    /// move cannot erase the field (see `keys::losses`).
     fn decode(&self, entry: Option<(Deadline, Value)>) -> Result<Option<V::Owned>> {
         let Some((_, value)) = entry else { return Ok(None) };
-        let on_loss = |error| {
-            if let Source::Transaction(tx) = self.source {
-                tx.record_loss::<V>(error);
-            }
-        };
-
         let losses = self.keyspace.store().losses();
-        let decoded = losses.decode::<V>(value, self.id()?, self.keyspace.name(), on_loss);
+        let decoded = losses.decode::<V>(value, self.id()?, self.keyspace.name());
         if let (Source::Transaction(tx), Err(error)) = (self.source, &decoded) {
             tx.note_error(error);
         }

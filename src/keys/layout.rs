@@ -23,6 +23,7 @@ use std::time::{Duration, SystemTime};
 
 use strandline_engine::KEYSPACE_NAME_LEN_MAX;
 
+use super::losses::Guard;
 use super::range::Bounds;
 use crate::error::StorageError;
 use crate::{Error, KEY_LEN_MAX, Result, VALUE_LEN_MAX, Value};
@@ -142,6 +143,8 @@ pub(crate) struct Layout {
     name: String,
     types: String,
     expires: bool,
+    /// Set in the layout of a handle whose values have fields. It is not stored.
+    guard: Option<Arc<Guard>>,
 }
 
 impl Layout {
@@ -151,7 +154,7 @@ impl Layout {
 
     pub(crate) fn with_type_names<K, V>(name: &str, expires: bool, names: &TypeNames) -> Self {
         let types = [names.of::<K>(), names.of::<V>()].join(", ");
-        Self { name: String::new(), types, expires }.renamed(name)
+        Self { name: String::new(), types, expires, guard: None }.renamed(name)
     }
 
     /// Returns the same properties under another name.
@@ -179,7 +182,7 @@ impl Layout {
         let (name, attributes) = stored.split_once('\0').unwrap_or((stored, UNTYPED));
         let expiring = attributes.strip_prefix('+');
         let types = expiring.unwrap_or(attributes).into();
-        Self { name: name.into(), types, expires: expiring.is_some() }
+        Self { name: name.into(), types, expires: expiring.is_some(), guard: None }
     }
 
     /// Like [`decode`](Self::decode), but refuses a keyspace that an earlier version has bulk
@@ -198,7 +201,7 @@ impl Layout {
     }
 
     pub(crate) fn encode(&self) -> String {
-        let Self { name, types, expires } = self;
+        let Self { name, types, expires, .. } = self;
         if !expires && types == UNTYPED {
             return name.clone();
         }
@@ -220,6 +223,14 @@ impl Layout {
 
     pub(crate) fn expires(&self) -> bool {
         self.expires
+    }
+
+    pub(crate) fn with_guard(self, guard: Option<Guard>) -> Self {
+        Self { guard: guard.map(Arc::new), ..self }
+    }
+
+    pub(crate) fn guard(&self) -> Option<&Guard> {
+        self.guard.as_deref()
     }
 
     /// Fails unless this keyspace can be used as `wanted`.

@@ -1,134 +1,200 @@
 //! Keeps a program from erasing stored fields that its version of a type does not know.
 //!
 //! For example, during an upgrade a new program stores `{balance, deposits}`. An old one reads that
-//! as `{balance}`, and would erase `deposits` by writing it back.
+//! as `{balance}`, and would erase `deposits` by writing it back. The read succeeds, so that the
+//! old program can still serve reads. A write is refused if it:
 //!
-//! The read succeeds, so that the old program can still serve reads. It returns an *incomplete*
-//! value, and the store remembers this *loss* until it is closed. A Rust value does not show where
-//! it came from, so the store refuses a later put of the same type on any of these signs:
+//! 1. replaces a value with an unknown field, or
+//! 2. *moves* such a value: it deletes the value, and a value of the same type is put.
 //!
-//! 1. Its transaction has read an incomplete value. The transaction checks that itself.
-//! 2. It replaces a value with an unknown field.
-//! 3. It equals an incomplete value that was read recently.
-//! 4. It adds a key to another keyspace than that of an incomplete value, as a migration does.
+//! That takes a read of the stored value, so it is checked only where the [`Guard`] of a handle
+//! finds a [`Risk`], normally in the keyspace's [schema](super::schema). `handles::fields` has the
+//! check.
 //!
-//! Until the first loss, the check costs a put one atomic load, and reads nothing.
+//! A move can also take several commits, and then only its read connects them. The store therefore
+//! remembers the keyspaces in which a read has lost a field (see [`Losses`]).
 
 use std::any::TypeId;
-use std::collections::{BTreeMap, VecDeque};
-use std::hash::{DefaultHasher, Hasher};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use strandline_disk::canary;
 use strandline_disk::sync::lock;
 use strandline_engine::KeyspaceId;
 
+use super::schema::shape::{ANY_FIELD, Shape};
+use super::schema::{ANYWHERE, Schema};
 use crate::{Error, Result, Value, ValueType};
 
-/// The number of incomplete values of each type that are recognised when they are put.
-const RECENT_MAX: usize = 1024;
-
-/// A field of a stored value that decoding has lost.
-#[derive(Debug)]
-pub struct Loss {
-    /// The name of one of the unknown fields.
-    pub(crate) field: String,
-    /// The encoding of the incomplete value.
-    pub(crate) kept: Vec<u8>,
+/// Whether the values of a keyspace can have fields that a type lacks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Risk {
+    None,
+    /// The type has an opaque part, so the schema cannot tell.
+    Unknown,
+    /// The schema or a read has shown such a field.
+    Known,
 }
 
-/// The losses of all reads through one open store.
+/// Compares the value type of a handle with the schema of its keyspace.
+#[derive(Debug)]
+pub(crate) struct Guard {
+    value_type: TypeId,
+    unknown_field: fn(Value) -> Option<String>,
+    fields: BTreeSet<String>,
+    is_opaque: bool,
+    /// Whether the schema has a field that the type lacks. A schema only grows, so this is final.
+    is_outdated: AtomicBool,
+    /// The length of the schema's row when it was last compared.
+    compared_len: AtomicUsize,
+    /// The [openings](Losses::openings) before that.
+    compared_at: AtomicU64,
+}
+
+impl PartialEq for Guard {
+    fn eq(&self, other: &Self) -> bool {
+        self.value_type == other.value_type
+    }
+}
+
+impl Eq for Guard {}
+
+impl Guard {
+    pub(crate) fn new<V: ValueType>(shape: &Shape) -> Self {
+        let fields = shape.field_paths();
+        Self {
+            value_type: TypeId::of::<V>(),
+            // A value that cannot be decoded was not read, so it is replaced on purpose.
+            unknown_field: |value| V::decode_with_loss(value, "").ok()?.1,
+            is_opaque: fields.iter().any(|path| path.ends_with(ANY_FIELD)),
+            fields,
+            is_outdated: AtomicBool::new(false),
+            compared_len: AtomicUsize::new(0),
+            compared_at: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) fn value_type(&self) -> TypeId {
+        self.value_type
+    }
+
+    pub(crate) fn fields(&self) -> &BTreeSet<String> {
+        &self.fields
+    }
+
+    /// Returns the name of a field of a stored value that the type lacks.
+    pub(crate) fn unknown_field(&self, value: Value) -> Option<String> {
+        (self.unknown_field)(value)
+    }
+
+    /// Returns the risk by the schema that `read_row` returns. In a local store, that can change
+    /// only with the number of `openings`, so it is not read again before.
+    pub(crate) fn risk(
+        &self,
+        openings: Option<u64>,
+        read_row: impl FnOnce() -> Result<Option<Value>>,
+    ) -> Result<Risk> {
+        let is_compared = openings == Some(self.compared_at.load(Ordering::Acquire));
+        if !is_compared && !self.is_outdated.load(Ordering::Relaxed) {
+            if let Some(row) = read_row()? {
+                self.compare(&row)?;
+            }
+            self.compared_at.store(openings.unwrap_or(0), Ordering::Release);
+        }
+
+        Ok(if self.is_outdated.load(Ordering::Relaxed) {
+            Risk::Known
+        } else if self.is_opaque {
+            Risk::Unknown
+        } else {
+            Risk::None
+        })
+    }
+
+    fn compare(&self, row: &[u8]) -> Result<()> {
+        // Each new field makes the row longer.
+        if row.len() != self.compared_len.load(Ordering::Acquire) {
+            let lacks_any = !Schema::decode(row)?.fields.iter().all(|path| self.has(path));
+            if lacks_any && !canary!("library/lost-field-forgotten") {
+                self.is_outdated.store(true, Ordering::Relaxed);
+            }
+            self.compared_len.store(row.len(), Ordering::Release);
+        }
+        Ok(())
+    }
+
+    fn has(&self, path: &str) -> bool {
+        match path.strip_prefix(ANYWHERE) {
+            Some(name) => self.fields.iter().any(|own| own.rsplit('.').next() == Some(name)),
+            None => self.fields.contains(path),
+        }
+    }
+}
+
+/// The keyspaces of one open store in which a read has lost a field.
 #[derive(Default)]
 pub(crate) struct Losses {
+    openings: AtomicU64,
     has_any: AtomicBool,
-    by_type: Mutex<BTreeMap<TypeId, LossesOfType>>,
+    sources: Mutex<BTreeMap<(TypeId, KeyspaceId), Source>>,
 }
 
-/// Each loss comes with the error for a put that would make it permanent.
-#[derive(Default)]
-struct LossesOfType {
-    /// The hashes of the latest incomplete values.
-    recent: VecDeque<(u64, Error)>,
-    /// The first two keyspaces with a loss. Two are enough for sign 4, because at least one of them
-    /// differs from the keyspace of any put.
-    sources: Vec<(KeyspaceId, Error)>,
+#[derive(Clone)]
+pub(crate) struct Source {
+    /// The error for a write that would make the loss permanent.
+    pub error: Error,
+    /// Whether a value of the type has been put since, which may be the one that was read.
+    pub is_copied: bool,
 }
 
 impl Losses {
-    /// Decodes a value of the keyspace `id`. If that loses a field, it remembers the loss, and
-    /// calls `on_loss` with the error for a put.
+    /// Counts the opening of a handle with a guard, once it has extended the schema.
+    pub(crate) fn note_opening(&self) {
+        self.openings.fetch_add(1, Ordering::Release);
+    }
+
+    pub(crate) fn openings(&self) -> u64 {
+        self.openings.load(Ordering::Acquire)
+    }
+
+    /// Decodes a value of the keyspace `id`, and remembers if that loses a field.
     pub(crate) fn decode<V: ValueType>(
         &self,
         value: Value,
         id: KeyspaceId,
         name: &str,
-        on_loss: impl FnOnce(Error),
     ) -> Result<V::Owned> {
-        let (decoded, loss) = V::decode_with_loss(value, name)?;
-        if let Some(Loss { field, kept }) =
-            loss.filter(|_| !canary!("library/lost-field-forgotten"))
-        {
+        let (decoded, lost) = V::decode_with_loss(value, name)?;
+        if let Some(field) = lost {
             let error = Error::UnknownField { keyspace: name.into(), field };
-            self.remember(TypeId::of::<V>(), id, hash(&kept), &error);
-            on_loss(error);
+            let source = Source { error, is_copied: false };
+            lock(&self.sources).entry((TypeId::of::<V>(), id)).or_insert(source);
+            self.has_any.store(true, Ordering::Release);
         }
         Ok(decoded)
     }
 
-    fn remember(&self, value_type: TypeId, id: KeyspaceId, kept: u64, error: &Error) {
-        let mut by_type = lock(&self.by_type);
-        let LossesOfType { recent, sources } = by_type.entry(value_type).or_default();
-        self.has_any.store(true, Ordering::Release);
-
-        if recent.len() == RECENT_MAX {
-            recent.pop_front();
+    /// Returns what a type has lost in the keyspace `id`, and in any other.
+    pub(crate) fn of(&self, value_type: TypeId, id: KeyspaceId) -> [Option<Source>; 2] {
+        if !self.has_any.load(Ordering::Acquire) {
+            return [None, None];
         }
-        recent.push_back((kept, error.clone()));
 
-        if sources.len() < 2 && sources.iter().all(|(source, _)| *source != id) {
-            sources.push((id, error.clone()));
-        }
+        let sources = lock(&self.sources);
+        let mut all =
+            sources.range((value_type, KeyspaceId(0))..=(value_type, KeyspaceId(u32::MAX)));
+        let elsewhere = all.find(|((_, other), _)| *other != id).map(|(_, source)| source);
+        [sources.get(&(value_type, id)).cloned(), elsewhere.cloned()]
     }
 
-    /// Returns whether any read has lost a field.
-    pub(crate) fn has_any(&self) -> bool {
-        self.has_any.load(Ordering::Acquire)
-    }
-
-    /// Fails if a put of `value` into the keyspace `id` shows one of the signs 2 to 4.
-    pub(crate) fn check_put<V: ValueType>(
-        &self,
-        value: &[u8],
-        id: KeyspaceId,
-        name: &str,
-        read_replaced: impl FnOnce() -> Result<Option<Value>>,
-    ) -> Result<()> {
-        let other_source = {
-            let by_type = lock(&self.by_type);
-            let Some(losses) = by_type.get(&TypeId::of::<V>()) else { return Ok(()) };
-            let value = hash(value);
-            if let Some((_, error)) = losses.recent.iter().find(|(kept, _)| *kept == value) {
-                return Err(error.clone());
+    /// Notes a put of this type.
+    pub(crate) fn note_put(&self, value_type: TypeId) {
+        if self.has_any.load(Ordering::Acquire) {
+            let all = (value_type, KeyspaceId(0))..=(value_type, KeyspaceId(u32::MAX));
+            for (_, source) in lock(&self.sources).range_mut(all) {
+                source.is_copied = true;
             }
-            losses.sources.iter().find(|(source, _)| *source != id).cloned()
-        };
-
-        let Some(replaced) = read_replaced()? else {
-            return other_source.map_or(Ok(()), |(_, error)| Err(error));
-        };
-        match V::decode_with_loss(replaced, name) {
-            Ok((_, Some(Loss { field, .. }))) => {
-                Err(Error::UnknownField { keyspace: name.into(), field })
-            }
-            // A value that cannot be decoded was not read, so it is replaced on purpose.
-            Ok((_, None)) | Err(_) => Ok(()),
         }
     }
-}
-
-fn hash(bytes: &[u8]) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    hasher.write(bytes);
-    hasher.finish()
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `traits` | the traits for the types of keys and values |
 //! | `typed` | their encodings through `serde` |
+//! | `schema` | what a keyspace records of those types |
 //! | `losses` | keeps an older program from erasing the fields of a newer one |
 //! | `layout` | the properties of a keyspace, and the rows of keys that expire |
 //! | `range` | ranges of keys |
@@ -13,6 +14,8 @@ pub(crate) mod layout;
 pub(crate) mod losses;
 pub(crate) mod overlay;
 pub(crate) mod range;
+#[cfg_attr(not(feature = "typed"), allow(dead_code))]
+pub(crate) mod schema;
 pub(crate) mod traits;
 #[cfg(feature = "typed")]
 pub(crate) mod typed;

@@ -11,11 +11,11 @@ use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Pair, Range, Read};
 
 use super::traits::{AsKey, Bytes};
-use crate::Result;
+use crate::{Error, Result};
 
 /// A range of keys in Rust's syntax: `..`, `a..`, `..b`, `..=b`, `a..b`, `a..=b`, or a pair of
 /// [`Bound`]s. The keys can be anything that is [`AsKey`]. A range that ends before it starts
-/// is empty.
+/// is empty. A range of a type that does not keep its [order](crate::KeyType#order) is refused.
 ///
 /// This trait takes the place of [`RangeBounds`], with which `..` and byte strings would need type
 /// annotations. You do not have to import it.
@@ -38,11 +38,56 @@ fn encode<K, T: AsKey<K>>(bound: Bound<&T>) -> Result<Bound<Cow<'_, [u8]>>> {
     })
 }
 
+fn encode_both<K, T: AsKey<K>>(keys: [Bound<&T>; 2]) -> Result<[Bound<Cow<'_, [u8]>>; 2]> {
+    let bounds = [encode::<K, T>(keys[0])?, encode::<K, T>(keys[1])?];
+
+    // All keys in the range start like both bounds, so the order of that much does not matter.
+    for part in keys.iter().filter_map(|key| key_of(key)?.unordered_part()) {
+        let [start, end] = bounds.each_ref().map(|bound| key_of(bound)?.get(..part.end));
+        if start != end {
+            return Err(part.error());
+        }
+    }
+    Ok(bounds)
+}
+
+fn key_of<T>(bound: &Bound<T>) -> Option<&T> {
+    match bound {
+        Bound::Included(key) | Bound::Excluded(key) => Some(key),
+        Bound::Unbounded => None,
+    }
+}
+
+/// Encodes the key at which a cursor starts, which is the bound of a range without another.
+pub(crate) fn seek_key<K>(key: &impl AsKey<K>) -> Result<Cow<'_, [u8]>> {
+    key.unordered_part().map_or_else(|| key.to_key(), |part| Err(part.error()))
+}
+
+/// A part of a key whose bytes do not sort like its type.
+#[derive(Debug)]
+pub struct Unordered {
+    pub(crate) rust_type: &'static str,
+    /// The offset at which the part ends in the encoded key.
+    pub(crate) end: usize,
+}
+
+impl Unordered {
+    fn error(&self) -> Error {
+        Error::InvalidArgument(format!(
+            "a range of `{}` would hold the wrong keys, because that type is stored as text or in \
+             another form that does not sort like it; filter `iter()` instead, or convert the \
+             keyspace to keys that are numbers, such as a Unix time; for the order of the stored \
+             bytes, pass the result of `AsKey::to_key` to a `Db::raw_keyspace`",
+            self.rust_type
+        ))
+    }
+}
+
 macro_rules! key_range {
     ($($range:ty),*) => {$(
         impl<K, T: AsKey<K>> KeyRange<K> for $range {
             fn bounds(&self) -> Result<[Bound<Cow<'_, [u8]>>; 2]> {
-                Ok([encode::<K, T>(self.start_bound())?, encode::<K, T>(self.end_bound())?])
+                encode_both::<K, T>([self.start_bound(), self.end_bound()])
             }
         }
     )*};

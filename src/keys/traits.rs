@@ -1,8 +1,10 @@
 //! The types of a keyspace's keys and values, and the arguments that stand for them.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
-use super::losses::Loss;
+use super::range::Unordered;
+use super::schema::shape::Shape;
 use crate::{Result, Value};
 
 /// The default type of keys and values, which are stored as they are.
@@ -39,12 +41,41 @@ pub enum Bytes {}
 /// assert_eq!(tides.iter().next().unwrap()?.0.hour, -2);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+/// # Order
+///
+/// Some types are stored as text that they format, such as the times of `chrono` and `jiff`. Text
+/// does not sort like them, and neither do the fields of `time::OffsetDateTime`. Such keys can be
+/// put, read and scanned in their stored order. But a range or a seek that depends on their order
+/// fails with [`InvalidArgument`](crate::Error::InvalidArgument), so use a number or a `SystemTime`
+/// for that. Strings, the types that wrap one, UUIDs and the addresses of `std::net` have ranges.
+///
+/// # Changing a key type
+///
+/// Keys are stored without the names or types of their fields. A keyspace therefore records the
+/// shape of its key type, and opening it fails with [`WrongType`](crate::Error::WrongType) if a
+/// later version would misread the keys. You can add variants at the end of an enum, rename fields,
+/// and wrap a field in a newtype. A renamed variant needs its old name, as `#[serde(rename)]` or
+/// `alias`. For any other change, copy the pairs to a new keyspace, and
+/// [swap](crate::Db::swap_keyspaces) the two.
+///
+/// # Limitations
+///
+/// The shape is what the type's `Deserialize` asks for, which the store calls with made-up data.
+///
+/// - It does not show what the type's own code makes of a number or a text, such as its unit.
+/// - In a tuple, it ends at a field that accepts none of that data. A struct has no such limit.
 pub trait KeyType: 'static {
     /// The type that a read returns.
     type Owned;
 
     #[doc(hidden)]
     fn decode_key(key: Vec<u8>, keyspace: &str) -> Result<Self::Owned>;
+
+    #[doc(hidden)]
+    fn key_shape() -> Option<Arc<Shape>> {
+        None
+    }
 }
 
 /// A type that the values of a [`Keyspace`](crate::Keyspace) can have.
@@ -69,13 +100,21 @@ pub trait KeyType: 'static {
 /// # Unknown fields
 ///
 /// A version of a type can read a value with fields that it lacks, but cannot write it back.
-/// That would erase them. A field that is `None` does not count. After such a read, and until the
-/// store is closed, a put of that type fails with [`UnknownField`](crate::Error::UnknownField) if:
+/// That would erase them. A field that is `None` does not count. A write fails with
+/// [`UnknownField`](crate::Error::UnknownField) if it:
 ///
-/// - it replaces a value with an unknown field,
-/// - its transaction or command has read such a value,
-/// - it equals one of the last 1,024 such values that were read, or
-/// - it adds a key to another keyspace than the one that was read, as a migration does.
+/// - replaces a value with an unknown field, or
+/// - moves such a value, by deleting it in a batch or transaction that also puts a value of its
+///   type.
+///
+/// A move can also take several commits. Once an open store has read such a value, it therefore
+/// refuses to add a value of that type to another keyspace. After a put of that type, it also
+/// refuses to delete such a value.
+///
+/// A keyspace records the fields of each version of its type that has opened it. Only a version
+/// that lacks one of them reads the value that it replaces. In a replicated store, its puts first
+/// wait until the node is current, and even the async ones block for that. A type with `tag`,
+/// `untagged` or `flatten` does not show its fields, so its puts always read, but do not wait.
 ///
 /// To remove a field on purpose, keep it in the type, but do not serialise it:
 ///
@@ -113,15 +152,12 @@ pub trait KeyType: 'static {
 ///
 /// # Limitations
 ///
-/// A Rust value does not show where it came from, so the store cannot always tell one that has lost
-/// a field from a new one. Move values within one transaction to be safe.
-///
-/// - The store accepts a value that was read through another process or another opening of the
-///   store, or that was converted to another type.
-/// - Outside of the transaction that has read it, the store also accepts a changed value under
-///   another key of its keyspace, or under its own key after a committed deletion.
-/// - Conversely, the store can refuse a new value of a type that has lost a field. A deletion in
-///   the same batch or transaction does not prevent that.
+/// - A Rust value does not show where it came from. The store cannot tell a move from a deletion
+///   if that is committed before the put, or apart from it after another process did the read, or
+///   if the value was converted to another type.
+/// - A put outside of a transaction is checked when it is made, and against the keyspace's record
+///   on its own node. Like any such put, it can replace what another thread or node writes at the
+///   same time.
 /// - A type that discards data in its own code, or with `#[serde(other)]` or `skip_serializing`, is
 ///   assumed to do so on purpose.
 /// - If a type writes a stored field under another name or not at all, only 64 variants or parts of
@@ -141,9 +177,15 @@ pub trait ValueType: 'static {
     #[doc(hidden)]
     fn decode_value(value: Value, keyspace: &str) -> Result<Self::Owned>;
 
+    /// Also returns the name of a stored field that the type lacks.
     #[doc(hidden)]
-    fn decode_with_loss(value: Value, keyspace: &str) -> Result<(Self::Owned, Option<Loss>)> {
+    fn decode_with_loss(value: Value, keyspace: &str) -> Result<(Self::Owned, Option<String>)> {
         Ok((Self::decode_value(value, keyspace)?, None))
+    }
+
+    #[doc(hidden)]
+    fn value_shape() -> Option<Arc<Shape>> {
+        None
     }
 }
 
@@ -156,6 +198,11 @@ pub trait AsKey<K = Bytes> {
     ///
     /// [`Error::InvalidArgument`](crate::Error::InvalidArgument) if it could not be read back.
     fn to_key(&self) -> Result<Cow<'_, [u8]>>;
+
+    #[doc(hidden)]
+    fn unordered_part(&self) -> Option<Unordered> {
+        None
+    }
 }
 
 /// An argument that stands for a value of type `V`: a `V` or a reference to one. A `&str` also

@@ -79,7 +79,7 @@ impl Drop for RetryPermit {
 pub(crate) struct Store {
     access: Access,
     lifecycle: Arc<Lifecycle>,
-    /// The reads that have dropped an unknown field of a typed value.
+    /// The keyspaces in which a read has dropped an unknown field of a typed value.
     losses: Arc<Losses>,
     cold_reads: Arc<ColdReads>,
     durability: Durability,

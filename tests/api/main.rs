@@ -16,6 +16,8 @@ mod follower;
 mod forming;
 mod full_disk;
 mod ingestion;
+mod key_order;
+mod key_shapes;
 mod local;
 mod maintenance;
 mod model;

@@ -1,16 +1,18 @@
 //! Programs with different versions of a type, which must not erase each other's fields.
 //!
 //! `old::Account` lacks the field `deposits`. It can read a value that has the field, but the store
-//! must then refuse the puts that could erase it. `keys::losses` has the rules.
+//! must refuse the writes that would erase it. `keys::losses` has the rules.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_lite::future::block_on;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use strandline::{AsValue, Change, CommandError, Db, Error, Keyspace, Machine, Transaction};
+use strandline::{AsValue, CommandError, Db, Error, Keyspace, Machine, Transaction};
 
 use crate::cluster::Cluster;
+use crate::key_shapes::without_schema;
 use crate::{PATIENCE, wait_for};
 
 mod old {
@@ -47,7 +49,115 @@ fn is_refused<T>(outcome: Result<T, Error>) -> bool {
 }
 
 #[test]
-fn no_read_is_followed_by_a_put_that_erases_a_field() {
+fn no_put_replaces_a_value_with_an_unknown_field() {
+    let (db, accounts) = upgraded_in_part();
+    assert!(is_refused(accounts.put(1, CHANGED)));
+    assert!(is_refused(accounts.put_with_ttl(1, CHANGED, PATIENCE)));
+    assert!(is_refused(block_on(accounts.put_async(1, CHANGED))));
+    assert!(is_refused(db.batch().put(&accounts, 1, CHANGED)));
+    assert!(is_refused(db.ingest().put(&accounts, 1, CHANGED)));
+    assert!(is_refused(db.transact(|tx| tx.put(&accounts, 1, CHANGED))));
+    assert!(is_refused(db.transact(|tx| tx.put_with_ttl(&accounts, 1, CHANGED, PATIENCE))));
+
+    let new = db.typed_keyspace::<u8, Account>("accounts").unwrap();
+    assert_eq!(new.get(1).unwrap(), Some(STORED));
+    new.put(1, Account::default()).unwrap();
+}
+
+#[test]
+fn a_transaction_conflicts_if_the_value_that_it_replaces_gets_a_field() {
+    let (db, accounts) = upgraded_in_part();
+    let mut tx = db.transaction();
+    tx.put(&accounts, 2, CHANGED).unwrap();
+    db.typed_keyspace::<u8, Account>("accounts").unwrap().put(2, STORED).unwrap();
+    assert!(matches!(tx.commit(), Err(Error::Conflict)));
+}
+
+#[test]
+fn a_field_from_before_the_schema_is_not_erased() {
+    #[derive(Serialize, Deserialize, PartialEq)]
+    struct Key(u8);
+
+    let db = Db::temporary().unwrap();
+    without_schema(&db, "Account", &[(&[1], &AsValue::<Account>::to_value(&STORED).unwrap())]);
+    let records = db.typed_keyspace::<Key, old::Account>("records").unwrap();
+    assert!(matches!(records.put(Key(1), CHANGED), Err(Error::UnknownField { .. })));
+}
+
+#[test]
+fn a_put_reads_nothing_unless_its_type_lacks_a_field() {
+    static READS: AtomicUsize = AtomicUsize::new(0);
+
+    fn counted<'de, D: serde::Deserializer<'de>>(input: D) -> Result<u64, D::Error> {
+        READS.fetch_add(1, Ordering::Relaxed);
+        u64::deserialize(input)
+    }
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Account {
+        #[serde(deserialize_with = "counted", alias = "balance")]
+        funds: u64,
+        deposits: u64,
+        parent: Option<Box<Account>>,
+    }
+
+    let accounts = upgraded_in_part().0.typed_keyspace::<u8, Account>("accounts").unwrap();
+    accounts.put(1, Account::default()).unwrap();
+    READS.store(0, Ordering::Relaxed);
+    accounts.put(1, Account::default()).unwrap();
+    assert_eq!(READS.load(Ordering::Relaxed), 0);
+}
+
+#[test]
+fn a_swap_does_not_erase_a_field() {
+    let (_db, accounts) = upgraded_in_part();
+    let expected = old::Account { balance: 10 };
+    assert!(is_refused(accounts.compare_and_swap(1, Some(&expected), Some(&CHANGED))));
+}
+
+/// A test must fail with the canary, which is a deliberate bug. A canary is on for a whole process,
+/// so this runs that test in another one.
+#[test]
+#[cfg(debug_assertions)]
+fn the_canary_of_a_lost_field_is_caught() {
+    const IS_CHILD: &str = "STRANDLINE_TEST_LOST_FIELD";
+    if std::env::var_os(IS_CHILD).is_some() {
+        strandline_disk::canary::switch_on("library/lost-field-forgotten");
+        assert!(std::panic::catch_unwind(no_put_replaces_a_value_with_an_unknown_field).is_err());
+        return;
+    }
+
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    let output = child.arg("the_canary_of_a_lost_field").env(IS_CHILD, "1").output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+}
+
+#[test]
+fn a_value_does_not_lose_a_field_by_moving_in_one_commit() {
+    let (db, accounts) = upgraded_in_part();
+    let archive: Accounts = db.typed_keyspace("archive").unwrap();
+
+    let mut batch = db.batch();
+    batch.delete(&accounts, 1).unwrap();
+    assert!(is_refused(batch.put(&accounts, 3, CHANGED)));
+    for _ in 0..5000 {
+        batch.delete(&accounts, 2).unwrap();
+    }
+    assert!(is_refused(batch.put(&archive, 1, CHANGED)));
+
+    let mut tx = db.transaction();
+    tx.put(&archive, 1, CHANGED).unwrap();
+    tx.delete(&accounts, 2).unwrap();
+    assert!(is_refused(tx.delete(&accounts, 1)));
+    assert!(is_refused(tx.delete_range(&accounts, ..5)));
+
+    let mut ingestion = db.ingest();
+    ingestion.delete_range(&accounts, ..).unwrap();
+    assert!(is_refused(ingestion.put(&accounts, 3, CHANGED)));
+}
+
+#[test]
+fn a_value_does_not_lose_a_field_by_moving_in_several_commits() {
     let reads: [fn(&Db, &Accounts) -> bool; 8] = [
         |_, accounts| accounts.get(1).is_ok(),
         |_, accounts| block_on(accounts.get_async(1)).is_ok(),
@@ -59,8 +169,7 @@ fn no_read_is_followed_by_a_put_that_erases_a_field() {
         |db, accounts| {
             let mut feed = accounts.changes(db.position()).unwrap();
             db.typed_keyspace::<u8, Account>("accounts").unwrap().put(1, STORED).unwrap();
-            let commit = feed.next_timeout(PATIENCE).unwrap().unwrap();
-            matches!(commit.changes[..], [Change::Put { .. }])
+            feed.next_timeout(PATIENCE).unwrap().is_some()
         },
     ];
 
@@ -68,72 +177,28 @@ fn no_read_is_followed_by_a_put_that_erases_a_field() {
         let (db, accounts) = upgraded_in_part();
         assert!(read(&db, &accounts));
 
-        let accounts: Accounts = db.typed_keyspace("accounts").unwrap();
-        assert!(is_refused(accounts.put(1, CHANGED)));
-        assert!(is_refused(accounts.put_with_ttl(1, CHANGED, PATIENCE)));
-        assert!(is_refused(block_on(accounts.put_async(1, CHANGED))));
-        assert!(is_refused(db.batch().put(&accounts, 1, CHANGED)));
-        assert!(is_refused(db.ingest().put(&accounts, 1, CHANGED)));
-        assert!(is_refused(db.transact(|tx| tx.put(&accounts, 1, CHANGED))));
-        assert!(is_refused(db.transact(|tx| tx.put_with_ttl(&accounts, 1, CHANGED, PATIENCE))));
+        let archive: Accounts = db.typed_keyspace("archive").unwrap();
+        assert!(is_refused(archive.put(1, CHANGED)));
+        assert!(is_refused(db.ingest().put(&archive, 1, CHANGED)));
 
-        let new = db.typed_keyspace::<u8, Account>("accounts").unwrap();
-        assert_eq!(new.get(1).unwrap(), Some(STORED));
-        new.put(1, Account::default()).unwrap();
+        accounts.put(3, CHANGED).unwrap();
+        assert!(is_refused(accounts.delete(1)));
     }
-}
-
-#[test]
-fn a_swap_does_not_erase_a_field() {
-    let (_db, accounts) = upgraded_in_part();
-    let expected = old::Account { balance: 10 };
-    assert!(is_refused(accounts.compare_and_swap(1, Some(&expected), Some(&CHANGED))));
-}
-
-/// The test above must fail with the canary, which is a deliberate bug. A canary is on for a whole
-/// process, so this runs that test in another one.
-#[test]
-#[cfg(debug_assertions)]
-fn the_canary_of_a_lost_field_is_caught() {
-    const IS_CHILD: &str = "STRANDLINE_TEST_LOST_FIELD";
-    if std::env::var_os(IS_CHILD).is_some() {
-        strandline_disk::canary::switch_on("library/lost-field-forgotten");
-        assert!(std::panic::catch_unwind(a_swap_does_not_erase_a_field).is_err());
-        return;
-    }
-
-    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
-    let output = child.arg("the_canary_of_a_lost_field").env(IS_CHILD, "1").output().unwrap();
-    assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
-}
-
-#[test]
-fn a_value_does_not_lose_a_field_by_moving() {
-    let (db, accounts) = upgraded_in_part();
-    let archive: Accounts = db.typed_keyspace("archive").unwrap();
-
-    assert!(is_refused(accounts.put(3, accounts.get(1).unwrap().unwrap())));
-    assert!(is_refused(archive.put(1, CHANGED)));
-    assert!(is_refused(db.ingest().put(&archive, 1, CHANGED)));
-
-    let mut tx = db.transaction();
-    tx.get(&accounts, 1).unwrap();
-    assert!(is_refused(tx.put(&accounts, 3, CHANGED)));
-
-    let mut tx = db.transaction();
-    tx.iter(&accounts).next().unwrap().unwrap();
-    assert!(is_refused(tx.put(&accounts, 2, CHANGED)));
 }
 
 #[test]
 fn an_old_program_still_writes_the_values_that_it_knows() {
     let (db, accounts) = upgraded_in_part();
-    assert_eq!(accounts.get(1).unwrap().unwrap().balance, 10);
-
     accounts.put(3, CHANGED).unwrap();
-    db.transact(|tx| tx.get(&accounts, 2).and_then(|_| tx.put(&accounts, 2, CHANGED))).unwrap();
+    assert_eq!(accounts.get(1).unwrap().unwrap().balance, 10);
     accounts.delete(1).unwrap();
     accounts.put(1, CHANGED).unwrap();
+
+    db.transact(|tx| {
+        tx.delete(&accounts, 2)?;
+        tx.put(&accounts, 4, CHANGED)
+    })
+    .unwrap();
 }
 
 /// Stores `value`, and returns the field because of which an `Old` cannot write it back.
@@ -184,6 +249,41 @@ struct Flat<T> {
     photo: Vec<u8>,
     #[serde(flatten)]
     rest: T,
+}
+
+/// Returns whether the schema alone, without a read, keeps an `Old` from replacing `new`.
+fn is_protected_unread<Old, New>(old: Old, new: New) -> bool
+where
+    Old: Serialize + DeserializeOwned + 'static,
+    New: Serialize + DeserializeOwned + 'static,
+{
+    let db = Db::temporary().unwrap().with_type_name::<Old>("Value").unwrap();
+    let values = db.typed_keyspace::<u8, Old>("values").unwrap();
+    let db = db.with_type_name::<New>("Value").unwrap();
+    db.typed_keyspace::<u8, New>("values").unwrap().put(1, new).unwrap();
+    matches!(values.put(1, old), Err(Error::UnknownField { .. }))
+}
+
+#[test]
+fn an_unknown_field_needs_no_read_wherever_it_is() {
+    macro_rules! check {
+        ($($wrap:expr),*) => {$(
+            let old = Some(CHANGED).map($wrap).unwrap();
+            let new = Some(STORED).map($wrap).unwrap();
+            assert!(is_protected_unread(old, new), "{}", stringify!($wrap));
+        )*};
+    }
+
+    check!(External::Open, Internal::Open, Adjacent::Open, Untagged::Open);
+    check!(|account| (1, vec![Some(account)]), |account| HashMap::from([(1, account)]));
+    check!(|rest| Flat { photo: Vec::new(), rest });
+
+    #[derive(Serialize, Deserialize)]
+    struct Flattened {
+        #[serde(flatten)]
+        account: Account,
+    }
+    assert!(is_protected_unread(CHANGED, Flattened { account: STORED }));
 }
 
 /// Returns the results of [`protected`] for an account in each kind of container.

@@ -1,6 +1,6 @@
 //! Finds a field that a type ignores when it decodes a value from another version of itself.
 //!
-//! Writing the value back would erase that field, so `keys::losses` then refuses such a put.
+//! Writing the value back would erase that field, so `keys::losses` then refuses that write.
 //! `value::decode_with_loss` calls this module whenever decoding may have ignored something. The
 //! *path* of a field is the series of map keys that leads to it.
 //!

@@ -16,6 +16,9 @@ use serde::Serialize;
 use serde::de::value::Error;
 use serde::ser::{self, Error as _};
 
+use super::order::keeps_order;
+use crate::keys::range::Unordered;
+
 /// Ends a string, a sequence or a map.
 pub(super) const END: u8 = 0;
 /// Precedes a byte that could be taken for [`END`] or for itself.
@@ -26,15 +29,27 @@ pub(super) const FIRST_TAG: u8 = 2;
 type Result<T = ()> = std::result::Result<T, Error>;
 
 pub(super) fn encode(key: &(impl Serialize + ?Sized)) -> Result<Vec<u8>> {
-    let mut encoder = Encoder { out: Vec::with_capacity(32), is_at_element: false };
+    let mut encoder = Encoder { out: Vec::with_capacity(32), ..Encoder::default() };
     encoder.part(key)?;
     Ok(encoder.out)
 }
 
+/// Returns the last part of `key` that does not sort like its type.
+pub(super) fn unordered_part(key: &(impl Serialize + ?Sized)) -> Option<Unordered> {
+    let mut encoder =
+        Encoder { out: Vec::with_capacity(32), checks_order: true, ..Encoder::default() };
+    encoder.part(key).ok().and(encoder.unordered)
+}
+
+#[derive(Default)]
 struct Encoder {
     out: Vec<u8>,
     /// Whether the next byte starts an element, and so stands where [`END`] could.
     is_at_element: bool,
+    /// Whether the current part has written text. It is cleared at the end of each part.
+    is_text: bool,
+    checks_order: bool,
+    unordered: Option<Unordered>,
 }
 
 impl Encoder {
@@ -61,7 +76,13 @@ impl Encoder {
                 "`Reverse` would sort ascending; store `!number`, or iterate with `rev`",
             ));
         }
-        part.serialize(self)
+        part.serialize(&mut *self)?;
+
+        let is_text = std::mem::take(&mut self.is_text);
+        if self.checks_order && !keeps_order(part, is_text) {
+            self.unordered = Some(Unordered { rust_type: name, end: self.out.len() });
+        }
+        Ok(())
     }
 
     fn element(&mut self, element: &(impl Serialize + ?Sized)) -> Result {
@@ -133,6 +154,7 @@ impl ser::Serializer for &mut Encoder {
     }
 
     fn serialize_str(self, text: &str) -> Result {
+        self.is_text = true;
         self.serialize_bytes(text.as_bytes())
     }
 

@@ -4,9 +4,11 @@
 //! | module | purpose |
 //! |---|---|
 //! | `key_encoder`, `key_decoder` | the encoding of keys |
+//! | `order` | tells whether a part of a key sorts like its type |
 //! | `value` | encodes a value, and checks that it can be read back |
 //! | `tracer`, `probe` | observe the encoding and the decoding of a value for that check |
 //! | `fields` | finds the stored fields that a type does not know |
+//! | `shapes` | finds the shape of a type |
 //! | `packing` | stores sequences of `u8` compactly |
 //!
 //! This module also lists the arguments that may stand for a type, such as `&str` for `String`.
@@ -14,8 +16,10 @@
 mod fields;
 mod key_decoder;
 mod key_encoder;
+mod order;
 mod packing;
 mod probe;
+mod shapes;
 mod tracer;
 pub(crate) mod value;
 
@@ -27,7 +31,8 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::losses::Loss;
+use super::range::Unordered;
+use super::schema::shape::Shape;
 use super::traits::{AsKey, AsPrefix, AsValue, KeyType, ValueType};
 use crate::{Error, Result, Value};
 
@@ -36,6 +41,10 @@ impl<K: Serialize + DeserializeOwned + PartialEq + 'static> KeyType for K {
 
     fn decode_key(key: Vec<u8>, keyspace: &str) -> Result<K> {
         key_decoder::decode(&key).map_err(|error| wrong_type(keyspace, error))
+    }
+
+    fn key_shape() -> Option<Arc<Shape>> {
+        Some(shapes::shape_of::<K>())
     }
 }
 
@@ -46,8 +55,12 @@ impl<V: Serialize + DeserializeOwned + 'static> ValueType for V {
         value::decode(&value).map_err(|error| wrong_type(keyspace, error))
     }
 
-    fn decode_with_loss(value: Value, keyspace: &str) -> Result<(V, Option<Loss>)> {
+    fn decode_with_loss(value: Value, keyspace: &str) -> Result<(V, Option<String>)> {
         value::decode_with_loss(&value).map_err(|error| wrong_type(keyspace, error))
+    }
+
+    fn value_shape() -> Option<Arc<Shape>> {
+        Some(shapes::shape_of::<V>())
     }
 }
 
@@ -59,6 +72,11 @@ macro_rules! pointers {
             fn to_key(&self) -> Result<Cow<'_, [u8]>> {
                 let key: &T = self;
                 encode_key(key, |read: T| read == *key)
+            }
+
+            fn unordered_part(&self) -> Option<Unordered> {
+                let key: &T = self;
+                key_encoder::unordered_part(key)
             }
         }
 
@@ -100,6 +118,10 @@ macro_rules! slices {
             fn to_key(&self) -> Result<Cow<'_, [u8]>> {
                 encode_key(&self[..], |read: Vec<T>| read == self[..])
             }
+
+            fn unordered_part(&self) -> Option<Unordered> {
+                key_encoder::unordered_part(&self[..])
+            }
         }
 
         impl<T, $(const $len: usize)?> AsValue<Vec<T>> for $argument
@@ -130,6 +152,10 @@ macro_rules! tuples_with_str {
         {
             fn to_key(&self) -> Result<Cow<'_, [u8]>> {
                 encode_key(self, |read: ($($field),*)| $(read.$position == self.$position)&&*)
+            }
+
+            fn unordered_part(&self) -> Option<Unordered> {
+                key_encoder::unordered_part(self)
             }
         }
     };

@@ -36,7 +36,6 @@ use super::probe::Probe;
 use super::tracer::{Place, Traced, extend};
 use super::unstorable;
 use crate::Result;
-use crate::keys::losses::Loss;
 
 /// The hashes of the paths that this process has read back. A path that is pushed out of its bucket
 /// is read back again.
@@ -156,10 +155,10 @@ pub(crate) fn decode<V: DeserializeOwned>(bytes: &[u8]) -> Result<V, DecodeError
     probe(bytes, &Findings::default())
 }
 
-/// Like [`decode`], but also finds out whether the value has a field that `V` does not know.
+/// Like [`decode`], but also returns the name of a stored field that `V` does not know.
 pub(crate) fn decode_with_loss<V: Serialize + DeserializeOwned>(
     bytes: &[u8],
-) -> Result<(V, Option<Loss>), DecodeError> {
+) -> Result<(V, Option<String>), DecodeError> {
     let findings = Findings::default();
     let value = probe(bytes, &findings)?;
 
@@ -169,13 +168,12 @@ pub(crate) fn decode_with_loss<V: Serialize + DeserializeOwned>(
     Ok((value, loss))
 }
 
-fn find_loss<V: Serialize + DeserializeOwned>(stored: &[u8], value: &V) -> Option<Loss> {
+fn find_loss<V: Serialize + DeserializeOwned>(stored: &[u8], value: &V) -> Option<String> {
     // A value that cannot be encoded cannot be put either.
     let encode = |value: &V| trace(value, 0, &Findings::default()).ok();
     let kept = encode(value).filter(|kept| !has_same_bytes(stored, kept))?;
 
-    let field = unknown_field(stored, &kept, |bytes| encode(&decode(bytes).ok()?))?;
-    Some(Loss { field, kept })
+    unknown_field(stored, &kept, |bytes| encode(&decode(bytes).ok()?))
 }
 
 fn probe<V: DeserializeOwned>(bytes: &[u8], findings: &Findings) -> Result<V, DecodeError> {

@@ -18,6 +18,7 @@ mod migrations;
 mod properties;
 mod renewals;
 mod savepoints;
+mod schemas;
 mod transactions;
 
 use strandline::Db;

@@ -1,0 +1,195 @@
+//! Compares the types of a new handle with the [schema](crate::keys::schema) of its keyspace, and
+//! records them there.
+//!
+//! The schema is changed in a transaction, so of two programs with incompatible keys that open a
+//! new keyspace at the same time, only one succeeds. No handle is returned before that commit, so
+//! the schema precedes every pair of the handle in the log.
+
+use std::sync::Arc;
+
+use strandline_engine::KeyspaceId;
+
+use crate::keys::layout::Layout;
+use crate::keys::losses::{Guard, Risk};
+use crate::keys::schema::shape::Shape;
+use crate::keys::schema::{ANYWHERE, Schema, is_standard};
+use crate::store::Store;
+use crate::store::write::{Action, INTERNAL_KEYSPACE, OnConflict, Write};
+use crate::{
+    Batch, Durability, Error, KeyType, Keyspace, Result, Snapshot, Transaction, Value, ValueType,
+};
+
+/// A keyspace without a schema is compared with its types by reading up to this many pairs, and
+/// about this many bytes, from each of its ends.
+const SAMPLE_LEN_MAX: usize = 512;
+const SAMPLE_SIZE_MAX: usize = 2 << 20;
+
+/// Recording gives up after this many conflicts with other programs that extend the same schema.
+const ATTEMPTS_MAX: usize = 1000;
+
+/// Fails if `K` would misread the keys of the keyspace. Otherwise this records the types, and
+/// returns the layout for a handle. The store must have caught up. `reserve` creates the internal
+/// keyspace if that is missing.
+pub(crate) fn adopt<K: KeyType, V: ValueType>(
+    store: &Arc<Store>,
+    id: KeyspaceId,
+    layout: Layout,
+    reserve: impl Fn() -> Result<()>,
+) -> Result<Layout> {
+    let value_shape = if is_standard::<V>() { None } else { V::value_shape() };
+    let guard = value_shape.filter(|shape| shape.has_fields()).map(|shape| Guard::new::<V>(&shape));
+    if guard.is_none() && is_standard::<K>() {
+        return Ok(layout);
+    }
+
+    let layout = layout.with_guard(guard);
+    let key = K::key_shape().unwrap_or_default();
+    let extend = |row: Option<&[u8]>| extended::<K>(store, id, &layout, &key, row);
+    if let Some(schema) = extend(read_row(store, id)?.as_deref())?
+        && !store.is_read_only()
+    {
+        // If there is still no row, the pairs need not be sampled again.
+        let change =
+            |row: Option<&[u8]>| if row.is_some() { extend(row) } else { Ok(Some(schema.clone())) };
+        let recorded = reserve().and_then(|()| update(store, id, change));
+
+        // A program must be able to open a keyspace on a full disk, to delete from it.
+        if !matches!(recorded, Err(Error::DiskFull(_))) {
+            recorded?;
+        }
+    }
+
+    if layout.guard().is_some() {
+        store.losses().note_opening();
+    }
+    Ok(layout)
+}
+
+/// Returns the schema in `row` with what the handle's types add to it, unless they add nothing.
+fn extended<K: KeyType>(
+    store: &Arc<Store>,
+    id: KeyspaceId,
+    layout: &Layout,
+    key: &Shape,
+    row: Option<&[u8]>,
+) -> Result<Option<Schema>> {
+    let old = row.map(Schema::decode).transpose()?;
+    let mut new = old.clone().unwrap_or_default();
+    new.fields.extend(layout.guard().into_iter().flat_map(|guard| guard.fields().iter().cloned()));
+
+    let misread = |difference: String| Error::WrongType {
+        keyspace: layout.name().into(),
+        reason: format!(
+            "its keys would be misread, because {difference}; open it with the earlier key type, \
+             or convert it: copy its pairs from that type to a new keyspace, and call \
+             `Db::swap_keyspaces`"
+        ),
+    };
+
+    // The pairs may be older than the schema. A type that cannot decode all their keys is not
+    // recorded, because that could lock out the program that has written them.
+    let is_first_key = new.key == Shape::default() && *key != Shape::default();
+    let needs_sample = (old.is_none() || is_first_key) && !store.is_read_only();
+    if !needs_sample || sample::<K>(store, id, layout, &mut new).map_err(misread)? {
+        new.key.merge(key, "key").map_err(misread)?;
+    }
+    Ok((old.as_ref() != Some(&new)).then_some(new))
+}
+
+/// Adds the unknown fields of some stored values to `schema`. Returns whether all their keys
+/// decode, and fails if none does.
+fn sample<K: KeyType>(
+    store: &Arc<Store>,
+    id: KeyspaceId,
+    layout: &Layout,
+    schema: &mut Schema,
+) -> Result<bool, String> {
+    let raw: Keyspace = Keyspace::new(Arc::clone(store), id, Arc::new(layout.clone()));
+    let snapshot = Snapshot::new(Arc::clone(store), store.view());
+    let ends: [&mut dyn Iterator<Item = _>; 2] =
+        [&mut snapshot.iter(&raw), &mut snapshot.iter(&raw).rev()];
+
+    let mut has_decoded = false;
+    let mut failure = None;
+    for end in ends {
+        // The reads that need a corrupt pair report it.
+        let mut size = 0;
+        for (key, value) in end.take(SAMPLE_LEN_MAX).map_while(Result::ok) {
+            size += key.len() + value.len();
+            match K::decode_key(key, layout.name()) {
+                Err(Error::WrongType { reason, .. }) => failure = Some(reason),
+                _ => has_decoded = true,
+            }
+
+            let unknown = layout.guard().and_then(|guard| guard.unknown_field(value));
+            schema.fields.extend(unknown.map(|name| format!("{ANYWHERE}{name}")));
+            if size >= SAMPLE_SIZE_MAX {
+                break;
+            }
+        }
+    }
+
+    match failure {
+        Some(reason) if !has_decoded => Err(format!("they do not decode ({reason})")),
+        failure => Ok(failure.is_none()),
+    }
+}
+
+/// Replaces the schema by what `change` makes of its row, if anything.
+fn update(
+    store: &Arc<Store>,
+    id: KeyspaceId,
+    change: impl Fn(Option<&[u8]>) -> Result<Option<Schema>>,
+) -> Result<()> {
+    let rows = internal_keyspace(store)?.expect("the internal keyspace was reserved");
+    let key = Schema::row_key(id);
+
+    // A keyspace can be opened within the closure of `Db::transact`, which cannot be nested.
+    for _ in 0..ATTEMPTS_MAX {
+        let mut tx = Transaction::of(store, store.writer()?.begin());
+        let Some(schema) = change(tx.get(&rows, key)?.as_deref())? else { return Ok(()) };
+        tx.put(&rows, key, schema.encode())?;
+        tx.set_durability(Durability::Disk);
+
+        let (_open, write) = tx.into_write(OnConflict::Wait)?;
+        match store.commit(write) {
+            Err(Error::Conflict) => {}
+            outcome => return outcome.map(drop),
+        }
+    }
+    Err(Error::Conflict)
+}
+
+/// Gives the keyspace `to`, which nobody uses yet, the schema of `from`.
+pub(crate) fn copy(store: &Arc<Store>, from: KeyspaceId, to: KeyspaceId) -> Result<()> {
+    let Some(row) = read_row(store, from)? else { return Ok(()) };
+    update(store, to, |_| Schema::decode(&row).map(Some))
+}
+
+/// Deletes the schema of a keyspace that was dropped.
+pub(crate) fn delete(store: &Arc<Store>, id: KeyspaceId) -> Result<()> {
+    let (Some(rows), Some(_)) = (internal_keyspace(store)?, read_row(store, id)?) else {
+        return Ok(());
+    };
+    let mut batch = Batch::new(Arc::clone(store));
+    batch.delete(&rows, Schema::row_key(id))?;
+    store.commit(Write::durable(Action::Batch(batch.take().0))).map(drop)
+}
+
+/// Returns the risk to the keyspace `id`, by its schema on this node.
+pub(super) fn risk(store: &Store, id: KeyspaceId, guard: &Guard) -> Result<Risk> {
+    let is_local = store.writer()?.log().is_local();
+    guard.risk(is_local.then(|| store.losses().openings()), || read_row(store, id))
+}
+
+fn read_row(store: &Store, id: KeyspaceId) -> Result<Option<Value>> {
+    let engine = store.engine()?;
+    let Some(internal) = engine.keyspace(INTERNAL_KEYSPACE) else { return Ok(None) };
+    Ok(engine.get(internal, &Schema::row_key(id))?)
+}
+
+fn internal_keyspace(store: &Arc<Store>) -> Result<Option<Keyspace>> {
+    let id = store.engine()?.keyspace(INTERNAL_KEYSPACE);
+    let layout = Arc::new(Layout::decode(INTERNAL_KEYSPACE));
+    Ok(id.map(|id| Keyspace::new(Arc::clone(store), id, layout)))
+}

@@ -1,0 +1,152 @@
+//! Ranges of keys that are stored as text, which sorts by its letters.
+
+use std::net::IpAddr;
+use std::ops::Bound;
+use std::time::{Duration, SystemTime};
+
+use futures_lite::future::block_on;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use strandline::{AsKey, Db, Error};
+
+/// A number that is stored in decimal, in which 10 precedes 9.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+struct Decimal(u32);
+
+impl From<Decimal> for String {
+    fn from(number: Decimal) -> String {
+        number.0.to_string()
+    }
+}
+
+impl TryFrom<String> for Decimal {
+    type Error = std::num::ParseIntError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse().map(Self)
+    }
+}
+
+fn is_refused<T>(outcome: Result<T, Error>) -> bool {
+    matches!(outcome, Err(Error::InvalidArgument(reason)) if reason.contains("filter `iter()`"))
+}
+
+#[test]
+fn only_the_calls_that_depend_on_the_order_of_formatted_text_are_refused() {
+    let db = Db::temporary().unwrap();
+    let prices = db.typed_keyspace::<Decimal, u32>("prices").unwrap();
+    for number in [1, 9, 10, 100] {
+        prices.put(Decimal(number), number).unwrap();
+    }
+
+    let range = || Decimal(1)..Decimal(20);
+    assert!(is_refused(prices.range(range()).try_count()));
+    assert!(is_refused(prices.range(&Decimal(9)..).try_count()));
+    assert!(is_refused(db.transaction().range(&prices, ..=Decimal(9)).try_count()));
+    assert!(is_refused(block_on(async {
+        prices.range_async(range()).await.next().await.unwrap()
+    })));
+    assert!(is_refused(prices.cursor(range()).next()));
+    assert!(is_refused(prices.cursor(..).seek(Decimal(2))));
+    assert!(is_refused(prices.cursor(..).seek_for_prev(Decimal(2))));
+    assert!(is_refused(prices.delete_range(range())));
+    assert!(is_refused(db.ingest().delete_range(&prices, range())));
+
+    assert_eq!(prices.get(Decimal(9)).unwrap(), Some(9));
+    assert_eq!(prices.iter().try_count().unwrap(), 4);
+    assert_eq!(prices.range(Decimal(9)..=Decimal(9)).try_count().unwrap(), 1);
+
+    let after = AsKey::<Decimal>::to_key(&Decimal(10)).unwrap();
+    let raw = db.raw_keyspace("prices").unwrap().unwrap();
+    assert_eq!(raw.range((Bound::Excluded(after), Bound::Unbounded)).try_count().unwrap(), 2);
+}
+
+/// Counts the keys of the range from `start` to `end`, in a keyspace that has both.
+fn count<K>(start: K, end: K) -> Result<usize, Error>
+where
+    K: Serialize + DeserializeOwned + PartialEq + 'static,
+{
+    let keyspace = Db::temporary()?.typed_keyspace::<K, u8>("keys")?;
+    keyspace.put(&start, 0)?;
+    keyspace.put(&end, 0)?;
+    keyspace.range(start..end).try_count()
+}
+
+#[test]
+fn formatted_text_is_found_within_a_key() {
+    #[derive(PartialEq, Serialize, Deserialize)]
+    struct Price(Box<Decimal>);
+
+    #[derive(PartialEq, Deserialize)]
+    #[serde(from = "String")]
+    enum Level {
+        Low,
+        High,
+    }
+
+    impl From<String> for Level {
+        fn from(text: String) -> Self {
+            if text == "low" { Self::Low } else { Self::High }
+        }
+    }
+
+    impl Serialize for Level {
+        fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+            out.serialize_str(if *self == Self::Low { "low" } else { "high" })
+        }
+    }
+
+    let [low, high] = [9, 10].map(Decimal);
+    assert!(is_refused(count(Price(low.into()), Price(high.into()))));
+    assert!(is_refused(count((1, Some(low)), (1, Some(high)))));
+    assert!(is_refused(count((1, low), (2, low))));
+    assert!(is_refused(count(vec![low], vec![high])));
+    assert!(is_refused(count(Level::Low, Level::High)));
+
+    // Both bounds have the same text.
+    assert_eq!(count((low, 1), (low, 2)).unwrap(), 1);
+}
+
+#[test]
+fn strings_and_their_wrappers_have_ranges() {
+    #[derive(PartialEq, Serialize, Deserialize)]
+    struct Newtype(String);
+
+    #[derive(PartialEq, Serialize, Deserialize)]
+    #[serde(transparent)]
+    struct Transparent(String);
+
+    #[derive(Clone, PartialEq, Serialize, Deserialize)]
+    #[serde(into = "String", from = "String")]
+    struct Converted(String);
+
+    impl From<Converted> for String {
+        fn from(text: Converted) -> String {
+            text.0
+        }
+    }
+
+    impl From<String> for Converted {
+        fn from(text: String) -> Self {
+            Self(text)
+        }
+    }
+
+    fn check<K: Serialize + DeserializeOwned + PartialEq + 'static>(key: impl Fn(String) -> K) {
+        assert_eq!(count(key(String::new()), key("a long name".into())).unwrap(), 1);
+    }
+
+    check(Newtype);
+    check(Transparent);
+    check(Converted);
+    check(String::into_boxed_str);
+    check(std::path::PathBuf::from);
+    check(|text| (1, Box::new(Transparent(text))));
+    check(|text| vec![Some(text)]);
+
+    let address = |text: &str| text.parse::<IpAddr>().unwrap();
+    assert_eq!(count(address("192.0.2.9"), address("192.0.2.10")).unwrap(), 1);
+    let epoch = SystemTime::UNIX_EPOCH;
+    assert_eq!(count(epoch, epoch + Duration::from_millis(250)).unwrap(), 1);
+}

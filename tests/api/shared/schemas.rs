@@ -1,0 +1,76 @@
+//! Programs with different versions of their types, which share a keyspace.
+
+use futures_lite::future::block_on;
+use strandline::{Db, Error};
+
+use super::open;
+
+mod old {
+    #[derive(serde::Serialize, serde::Deserialize, PartialEq)]
+    pub(super) enum Key {
+        Order(u64),
+        User(u64),
+    }
+
+    #[derive(serde::Serialize, serde::Deserialize)]
+    pub(super) struct Account {
+        pub balance: u64,
+    }
+}
+
+mod new {
+    #[derive(serde::Serialize, serde::Deserialize, PartialEq)]
+    pub(super) enum Key {
+        User(u64),
+        Order(u64),
+    }
+
+    #[derive(serde::Serialize, serde::Deserialize)]
+    pub(super) struct Account {
+        pub balance: u64,
+        pub note: Option<String>,
+    }
+}
+
+#[test]
+fn of_two_incompatible_key_types_only_one_opens_a_new_keyspace() {
+    let (place, db) = open();
+    let other = place.elsewhere(&db);
+    for name in ["a", "b", "c", "d"] {
+        let outcomes = std::thread::scope(|scope| {
+            let old = scope.spawn(|| db.typed_keyspace::<old::Key, u8>(name).map(drop));
+            [other.typed_keyspace::<new::Key, u8>(name).map(drop), old.join().unwrap()]
+        });
+        assert!(matches!(
+            outcomes,
+            [Ok(()), Err(Error::WrongType { .. })] | [Err(Error::WrongType { .. }), Ok(())]
+        ));
+    }
+}
+
+#[test]
+fn a_handle_from_before_a_new_field_does_not_erase_it() {
+    let (place, db) = open();
+    let accounts = db.typed_keyspace::<u8, old::Account>("accounts").unwrap();
+    accounts.put(1, old::Account { balance: 1 }).unwrap();
+
+    let upgraded = place.elsewhere(&db).typed_keyspace::<u8, new::Account>("accounts").unwrap();
+    assert!(db.get("catches up with the opening").unwrap().is_none());
+
+    // The old program reads nothing, and its node may not have applied the put before.
+    let is_refused = |put| matches!(put, Err(Error::UnknownField { field, .. }) if field == "note");
+    for key in 0..10 {
+        upgraded.put(key, new::Account { balance: 1, note: Some("frozen".into()) }).unwrap();
+        assert!(is_refused(accounts.put(key, old::Account { balance: 2 })));
+    }
+    assert!(is_refused(block_on(accounts.put_async(1, old::Account { balance: 2 }))));
+
+    upgraded.put(1, new::Account { balance: 1, note: None }).unwrap();
+    accounts.put(1, old::Account { balance: 2 }).unwrap();
+
+    drop(accounts);
+    db.close().unwrap();
+    let db = place.open(&Db::options());
+    let accounts = db.typed_keyspace::<u8, old::Account>("accounts").unwrap();
+    assert!(is_refused(accounts.put(2, old::Account { balance: 2 })));
+}
