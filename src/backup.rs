@@ -37,7 +37,7 @@ pub use strandline_backup::{
     Archive, Archiver, Backup, Catalog, Created, Error, GapMonitor, Key, Point, Progress, Pruned,
     Restored, Result, Retention, Target, Verified,
 };
-use strandline_backup::{EMBEDDED, Embedded, Restore, standalone_name};
+use strandline_backup::{EMBEDDED, Embedded, Restore};
 use strandline_disk::RealDisk;
 use strandline_engine::{EngineOptions, GroupId};
 
@@ -70,11 +70,12 @@ impl Db {
     /// The directory stays locked until the archiver is dropped or the store is
     /// [closed](Db::close). Needs the feature `backup`.
     ///
+    /// A copy of a local store's directory gets an archive of its own in the target. The copy of a
+    /// node's directory needs another target.
+    ///
     /// # Errors
     ///
-    /// If the store's name, which is chosen for its first backup, cannot be read or saved. In a
-    /// cluster, also if this node has never opened its replica of the store `default`. A restore
-    /// needs a backup of every store, and that one always exists.
+    /// If the files in which the store's directory records its backups cannot be read or saved.
     pub fn archiver(&self, target: &Target) -> Result<Archiver> {
         let writer = self.store().writer().map_err(|error| match error {
             crate::Error::Closed => Error::Store(strandline_engine::Error::Closed),
@@ -88,28 +89,13 @@ impl Db {
             let host =
                 replica.real_host().map_err(|error| Error::InvalidInput(error.to_string()))?;
             let node = host.node();
-            check_default_store(node)?;
             return archiver(Some(node), host.group(), node.dir(), REPLICATED, target);
         }
 
         let (disk, dir) = self.store().location();
-        let archive = target.archive(&standalone_name(disk, dir)?, GroupId::FIRST);
+        let archive = target.archive_of(Arc::clone(disk), dir, None, GroupId::FIRST)?;
         Ok(Archiver::new(Embedded(writer.engine().clone()), archive))
     }
-}
-
-/// Fails if this node should have a replica of the store `default`, but has never opened it. A
-/// restore needs a backup of that store, so the backups of the named stores alone would be useless.
-#[cfg(feature = "replicated")]
-fn check_default_store(node: &strandline_node::Node) -> Result<()> {
-    let is_member = node.map().is_some_and(|map| map.hosts(GroupId::FIRST, node.id()));
-    let is_missing = GroupId::stored_in(node.dir()).is_ok_and(|ids| !ids.contains(&GroupId::FIRST));
-    if is_member && is_missing {
-        let reason = "a restore needs a backup of every store, including the store `default`; \
-                      open that store on every node, and back it up too";
-        return Err(Error::InvalidInput(reason.into()));
-    }
-    Ok(())
 }
 
 /// Restores the store that is backed up in `target` into the empty directory `dir`, which can then

@@ -679,12 +679,18 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] if `path` exists and is not empty, or an error of the disk. After
-    /// an error or a crash, remove the directory. Its first file marks it as incomplete, so
-    /// [`open`](Db::open) refuses it.
+    /// [`Error::InvalidArgument`] if `path` exists and is not empty, [`Error::Corruption`] if a
+    /// table is [known to be corrupt](Db::corruption), or an error of the disk. After an error or a
+    /// crash, remove the directory. Its first file marks it as incomplete, so [`open`](Db::open)
+    /// refuses it.
     pub fn checkpoint(&self, path: impl AsRef<Path>) -> Result<Position> {
         let path = path.as_ref();
         let engine = self.store().current()?;
+        // Tables are linked or copied unchecked. The copy gets a new WAL and manifest, so damage
+        // to those does not reach it.
+        if let Some(corruption) = engine.corruption() {
+            return Err(corruption.into());
+        }
         let mut wal = strandline_wal::Options::default();
         let is_writer = !self.store().is_read_only();
 

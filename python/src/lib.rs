@@ -580,14 +580,14 @@ fn restore(
     path: PathBuf,
     is_replicated: bool,
     key: Option<&[u8]>,
-) -> Result<()> {
+) -> Result<Vec<String>> {
     let key = key.map(Key::new).transpose()?;
     let restored = py.detach(|| {
         let target = Target::open(target)?.with_key(key);
         if is_replicated {
-            replicated::restore(&target, path, &Point::Latest).map(drop)
+            replicated::restore(&target, path, &Point::Latest).map(|cluster| cluster.missing)
         } else {
-            strandline::backup::restore(&target, path, &Point::Latest).map(drop)
+            strandline::backup::restore(&target, path, &Point::Latest).map(|_| Vec::new())
         }
     });
     Ok(restored?)

@@ -702,9 +702,10 @@ def open(
 
 def restore(
     target: str | PathLike[str], path: str | PathLike[str], *, replicated: bool = False, key: bytes | None = None
-) -> None:
+) -> list[str]:
     """Restores the latest backup in `target` into the empty directory `path`. An encrypted one needs its `key`.
 
     Pass `replicated=True` for the backup of a replicated store, and open it as the only node of a new cluster.
+    Returns the names of that cluster's stores that had no backup, and so were not restored.
     """
-    _native.restore(os.fspath(target), path, replicated, key)
+    return _native.restore(os.fspath(target), path, replicated, key)

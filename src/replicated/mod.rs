@@ -37,7 +37,7 @@ mod restore;
 pub use group::{Group, Status};
 pub use node::{Node, Recovery};
 pub use options::NodeOptions;
-pub use restore::restore;
+pub use restore::{RestoredCluster, restore};
 pub use strandline_node::{CommitRule, Mode, ModeChange, Route, Secret};
 /// Needs the feature `tls`.
 ///

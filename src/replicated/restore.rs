@@ -1,11 +1,12 @@
 //! Restores the backups of replicated stores as a new cluster.
 
+use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
 use strandline_backup::Restore;
 use strandline_disk::RealDisk;
-use strandline_engine::EngineOptions;
+use strandline_engine::{EngineOptions, GroupId};
 use strandline_node::backup::{Layout, replaying};
 
 use crate::backup::{
@@ -13,14 +14,51 @@ use crate::backup::{
 };
 use crate::store::replicated_log::handler::RequestHandler;
 
+/// The result of [`restore`]. It dereferences to the list of the stores that were restored.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RestoredCluster {
+    /// The stores that were restored, in the order of their ids.
+    pub stores: Vec<Restored>,
+    /// The names of the stores that the cluster had, but of which no backup had been taken. The new
+    /// cluster lacks them, except that `default` always exists, and is then empty.
+    pub missing: Vec<String>,
+}
+
+impl Deref for RestoredCluster {
+    type Target = [Restored];
+
+    fn deref(&self) -> &[Restored] {
+        &self.stores
+    }
+}
+
+impl IntoIterator for RestoredCluster {
+    type Item = Restored;
+    type IntoIter = std::vec::IntoIter<Restored>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.stores.into_iter()
+    }
+}
+
+impl<'a> IntoIterator for &'a RestoredCluster {
+    type Item = &'a Restored;
+    type IntoIter = std::slice::Iter<'a, Restored>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.stores.iter()
+    }
+}
+
 /// Restores the cluster that is backed up in `target` into the empty directory `dir`. Open the
-/// directory as one founder of a new cluster, whose other founders are empty. `target` must have a
-/// backup of every store, including `default`.
+/// directory as one founder of a new cluster, whose other founders are empty. The result
+/// [names](RestoredCluster::missing) the stores that had no backup.
 ///
 /// # Errors
 ///
 /// As for [`backup::restore`](crate::backup::restore).
-pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<Vec<Restored>> {
+pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<RestoredCluster> {
     if crate::testing::is_running() {
         return Err(Error::InvalidInput(crate::testing::replication_refused().to_string()));
     }
@@ -35,7 +73,7 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
     };
 
     let restore = Restore::begin(Arc::new(RealDisk::open(dir, None)?), dir)?;
-    let mut restored = Vec::new();
+    let mut stores = Vec::new();
     let progress = Progress::default();
     for archive in archives.iter().filter(is_wanted) {
         // The archived log holds requests, which only the store's state machine can replay.
@@ -45,24 +83,29 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
             }
             Ok(Some(replaying(Box::new(RequestHandler::new()))))
         };
-        restored.push(restore.group(
-            archive,
-            point,
-            EngineOptions::default(),
-            machine,
-            &progress,
-        )?);
+        match restore.group(archive, point, EngineOptions::default(), machine, &progress) {
+            Ok(store) => stores.push(store),
+            Err(Error::NoBackup(_)) if layout.is_some() && begins_after(archive, point)? => {}
+            Err(error) => return Err(error),
+        }
     }
 
-    let missing = || Error::NoBackup(format!("{} describes no cluster", target.url()));
-    let layout = layout.ok_or_else(missing)?;
-    if let Some((id, _)) =
-        layout.groups().find(|(id, _)| restored.iter().all(|done| done.group != *id))
-    {
-        return Err(Error::NoBackup(format!("{} has no backup of group {id}", target.url())));
-    }
+    let no_cluster = || Error::NoBackup(format!("{} describes no cluster", target.url()));
+    let mut layout = layout.filter(|_| !stores.is_empty()).ok_or_else(no_cluster)?;
+    let mut missing = Vec::new();
+    layout.databases.retain(|name, database| {
+        let is_restored = stores.iter().any(|store| database.groups.contains_key(&store.group.0));
+        missing.extend((!is_restored).then(|| name.clone()));
+        is_restored || database.groups.contains_key(&GroupId::FIRST.0)
+    });
 
     // Until this last step the directory is marked as unfinished, so a crash cannot leave a cluster
     // that opens with only some of its stores.
-    restore.finish(Some(&layout.encode())).map(|()| restored)
+    restore.finish(Some(&layout.encode())).map(|()| RestoredCluster { stores, missing })
+}
+
+/// Returns whether the first backup in `archive` was never completed, or came after `point`.
+fn begins_after(archive: &Archive, point: &Point) -> Result<bool> {
+    let is_later = |backup: &Backup| matches!(point, Point::Time(ms) if backup.time_ms() > *ms);
+    Ok(archive.catalog()?.backups.iter().all(is_later))
 }

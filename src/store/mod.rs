@@ -429,8 +429,8 @@ impl Store {
         self.is_simulated.then_some(&self.disk)
     }
 
-    pub(crate) fn location(&self) -> (&dyn Disk, &Path) {
-        (&*self.disk, &self.dir)
+    pub(crate) fn location(&self) -> (&Arc<dyn Disk>, &Path) {
+        (&self.disk, &self.dir)
     }
 
     pub(crate) fn check_keyspace(&self, keyspace: KeyspaceId) -> Result<()> {

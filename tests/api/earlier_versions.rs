@@ -141,6 +141,22 @@ fn a_local_store_is_opened_and_its_backup_restored() {
 }
 
 #[test]
+fn a_local_store_goes_on_backing_up_into_its_archive() {
+    for dir in releases() {
+        let backups = target(&dir, "local-backup");
+        let db = Db::open(dir.path().join("local")).unwrap();
+        for key in ["first", "second"] {
+            db.put(key, "").unwrap();
+            db.archiver(&backups).unwrap().backup(&Progress::default()).unwrap();
+        }
+
+        let restored = dir.path().join("restored");
+        backup::restore(&backups, &restored, &Point::Latest).unwrap();
+        assert!(Db::open(restored).unwrap().contains_key("second").unwrap());
+    }
+}
+
+#[test]
 fn a_replicated_store_is_opened_and_its_backup_restored() {
     for dir in releases() {
         let [kept, restored] = [1, 1].map(Cluster::unfounded);
@@ -202,6 +218,14 @@ fn write_missing() {
     fill(&db, &target(&dir, "replicated-backup"));
     copy_dir(&cluster.dir(1), &dir.path().join("replicated"));
 
-    let rest = ["--exclude=RESERVE", "--owner=0", "--group=0", "--numeric-owner", "."];
+    // `BACKUP-HISTORY` names this host, and would make the unpacked stores count as copies.
+    let rest = [
+        "--exclude=RESERVE",
+        "--exclude=BACKUP-HISTORY",
+        "--owner=0",
+        "--group=0",
+        "--numeric-owner",
+        ".",
+    ];
     tar(dir.path(), "-czf", &archive, &rest);
 }

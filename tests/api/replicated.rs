@@ -422,7 +422,6 @@ fn a_waiting_feed_learns_that_a_snapshot_has_skipped_its_commits() {
     assert!(matches!(waited, Err(Error::ChangesTrimmed { .. })), "{waited:?}");
 }
 
-/// Regression: the backups of a program that had only named stores could not be restored.
 #[test]
 #[ignore = "slow"]
 fn a_named_store_is_backed_up_with_the_default_store_and_restored_as_a_new_cluster() {
@@ -435,15 +434,9 @@ fn a_named_store_is_backed_up_with_the_default_store_and_restored_as_a_new_clust
     let orders = store(&node, "orders");
     orders.put("order:1", "paid").unwrap();
     let timeline = orders.timeline().unwrap();
-    let error = back_up(&orders).unwrap_err();
-    assert!(error.to_string().contains("the store `default`"), "{error}");
+    back_up(&orders).unwrap();
 
     let default = store(&node, "default");
-    back_up(&orders).unwrap();
-    let error = restore().unwrap_err();
-    assert!(error.to_string().contains("no backup of group 1"), "{error}");
-    assert_eq!(keys(default.iter()), "");
-
     default.put("copied", "").unwrap();
     let mut archiver = default.archiver(&target).unwrap();
     archiver.backup(&Progress::default()).unwrap();
@@ -452,7 +445,7 @@ fn a_named_store_is_backed_up_with_the_default_store_and_restored_as_a_new_clust
     archiver.archive_log().unwrap();
     node.close().unwrap();
 
-    restore().unwrap();
+    assert!(restore().unwrap().missing.is_empty());
     let node = Node::open(cluster.dir(2), cluster.options(1)).unwrap();
     let orders = store(&node, "orders");
     assert_eq!(orders.get("order:1").unwrap().unwrap(), "paid");

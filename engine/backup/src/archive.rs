@@ -11,13 +11,15 @@
 //! compared as `(era, time)`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use strandline_engine::{GroupId, Index};
 
 use crate::error::unless_damaged;
 use crate::format::{
-    self, BACKUPS, CHUNKS, Invalid, LOG, Manifest, Segment, SegmentName, TIPS, Tip,
+    self, BACKUPS, BackupId, CHUNKS, Invalid, LOG, Manifest, Segment, SegmentName, TIPS, Tip,
 };
+use crate::owner::Owner;
 use crate::{Error, Result, Target};
 
 /// The backups and the archived log of one group.
@@ -27,6 +29,8 @@ pub struct Archive {
     /// The directory that has the archives of all groups.
     store: Target,
     group: GroupId,
+    /// The directory that is backed up here, if the archive was opened for it.
+    pub(crate) owner: Option<Arc<Owner>>,
 }
 
 /// The description of a complete backup.
@@ -90,6 +94,18 @@ pub struct Catalog {
     pub damaged: Vec<(String, Error)>,
     /// The readable tips of the backups' timelines.
     pub(crate) tips: BTreeMap<String, Tip>,
+    /// The backups that would lead to the most recent state, or be the newest, if their manifests
+    /// were not missing.
+    pub(crate) lost: Vec<Lost>,
+}
+
+/// A backup that a tip names, but whose manifest is missing.
+#[derive(Debug)]
+pub(crate) struct Lost {
+    id: BackupId,
+    timeline: String,
+    /// The era and the time up to which the log after it is archived.
+    pub(crate) reach: (u64, u64),
 }
 
 impl Catalog {
@@ -118,6 +134,21 @@ impl Catalog {
         self.latest().map(|backup| self.reach(backup)).unwrap_or_default()
     }
 
+    /// Returns the backups that `tips` name and that are missing, although pruning would have kept
+    /// them: it never deletes the newest backup, or the one that leads to the most recent state.
+    fn find_lost(&self, tips: BTreeMap<String, Tip>) -> Vec<Lost> {
+        let newest = self.backups.last().map(|backup| backup.0.id());
+        let lost = tips.into_iter().filter_map(|(timeline, tip)| {
+            let id = tip.backup?;
+            let reach = (tip.era, tip.time_ms).max((id.era, id.time_ms));
+            let is_kept = Some(id) > newest || reach > self.present();
+            let exists = self.backups.iter().any(|backup| backup.0.id() == id)
+                || self.damaged.iter().any(|(name, _)| *name == id.name());
+            (is_kept && !exists).then_some(Lost { id, timeline, reach })
+        });
+        lost.collect()
+    }
+
     /// Returns whether the clock has gone back since the oldest backup.
     pub fn has_several_eras(&self) -> bool {
         self.backups.first().is_some_and(|oldest| oldest.0.era != self.present().0)
@@ -129,7 +160,7 @@ impl Target {
     /// with `store-` or `cluster-`.
     pub fn archive(&self, store: &str, group: GroupId) -> Archive {
         let store = self.child(store);
-        Archive { target: store.child(&format!("group-{group}")), store, group }
+        Archive { target: store.child(&format!("group-{group}")), store, group, owner: None }
     }
 
     /// Finds the stores and clusters that have backups here, and returns the archives of each in
@@ -185,7 +216,7 @@ impl Target {
     fn groups_among(&self, names: &[String]) -> Vec<Archive> {
         let archive = |name: &String| {
             let group = GroupId(name.strip_prefix("group-")?.parse().ok()?);
-            Some(Archive { target: self.child(name), store: self.clone(), group })
+            Some(Archive { target: self.child(name), store: self.clone(), group, owner: None })
         };
         let mut archives: Vec<Archive> = names.iter().filter_map(archive).collect();
         archives.sort_by_key(Archive::group);
@@ -194,6 +225,21 @@ impl Target {
 }
 
 impl Archive {
+    pub(crate) fn owned_by(self, owner: Arc<Owner>) -> Archive {
+        Archive { owner: Some(owner), ..self }
+    }
+
+    /// Records in the directory for which this archive was opened that the archive has had a
+    /// backup, so that the directory does not begin it afresh.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails.
+    #[doc(hidden)]
+    pub fn note_backup(&self) -> Result<()> {
+        self.owner.as_ref().map_or(Ok(()), |owner| owner.note_backup(self))
+    }
+
     /// The group whose backups these are.
     pub fn group(&self) -> GroupId {
         self.group
@@ -236,12 +282,20 @@ impl Archive {
     /// [`Error::Target`], [`Error::WrongKey`], or [`Error::Incompatible`] for another version of
     /// the format.
     pub fn catalog(&self) -> Result<Catalog> {
+        let mut names = self.target.list(BACKUPS)?;
+        let tips = self.tips()?;
+        // A listing can lag behind the writes, as on a cached mount, so the backups that the tips
+        // name are read whether or not they are listed.
+        names.extend(tips.values().filter_map(|tip| Some(format!("{}.json", tip.backup?.name()))));
+        names.sort_unstable();
+        names.dedup();
+
         let mut catalog = Catalog::default();
-        for name in self.target.list(BACKUPS)? {
+        for name in names {
             let Some(stem) = name.strip_suffix(".json") else { continue };
             match self.read_json(&format!("{BACKUPS}/{name}")) {
                 Ok(manifest) => catalog.backups.push(Backup(manifest)),
-                // It was pruned a moment ago.
+                // It has been pruned, or `find_lost` reports it.
                 Err(Error::Missing { .. }) => {}
                 Err(error) if error.is_damage() => catalog.damaged.push((stem.into(), error)),
                 Err(error) => return Err(error),
@@ -252,15 +306,36 @@ impl Archive {
             self.check_key()?;
         }
 
-        catalog.backups.sort_by_key(|backup| (backup.0.era, backup.time_ms(), backup.index()));
+        catalog.backups.sort_by_key(|backup| backup.0.id());
         for Backup(Manifest { timeline, .. }) in &catalog.backups {
-            if !catalog.tips.contains_key(timeline)
+            if catalog.tips.contains_key(timeline) {
+                continue;
+            }
+            let tip = match tips.get(timeline) {
+                Some(tip) => Some(*tip),
+                None => unless_damaged(self.read_tip(timeline))?,
+            };
+            catalog.tips.extend(tip.map(|tip| (timeline.clone(), tip)));
+        }
+        catalog.lost = catalog.find_lost(tips);
+        Ok(catalog)
+    }
+
+    /// Reads the listed tips, by timeline. It leaves out those that are damaged.
+    pub(crate) fn tips(&self) -> Result<BTreeMap<String, Tip>> {
+        let mut tips = BTreeMap::new();
+        for name in self.target.list(TIPS)? {
+            if let Some(timeline) = name.strip_suffix(".json")
                 && let Some(tip) = unless_damaged(self.read_tip(timeline))?
             {
-                catalog.tips.insert(timeline.clone(), tip);
+                tips.insert(timeline.to_owned(), tip);
             }
         }
-        Ok(catalog)
+        Ok(tips)
+    }
+
+    pub(crate) fn missing_manifest(&self, lost: &Lost) -> Error {
+        Error::Missing { url: self.target.url_of(&lost.id.key()) }
     }
 
     /// Fails if all manifests were written with another key. If only some were, those are damaged.
@@ -298,12 +373,21 @@ impl Archive {
     }
 
     pub(crate) fn read_tip(&self, timeline: &str) -> Result<Tip> {
-        self.read_json(&format!("{TIPS}/{timeline}.json"))
+        self.read_json(&format::tip_key(timeline))
     }
 
-    /// Fails if a timeline whose tip is unreadable may lead to a more recent state than
-    /// [`Catalog::latest`]. Ignoring it would silently restore an old state, or prune a newer one.
+    /// Fails if a timeline whose tip is unreadable, or whose newest backup is lost, may lead to a
+    /// more recent state than [`Catalog::latest`]. Ignoring it would silently restore an old state,
+    /// or prune a newer one.
     pub(crate) fn check_tips(&self, catalog: &Catalog) -> Result<()> {
+        // An earlier backup of the same timeline reaches the same state through the log.
+        let timeline = catalog.latest().map(|backup| &backup.0.timeline);
+        let is_ahead =
+            |lost: &&Lost| Some(&lost.timeline) != timeline && lost.reach >= catalog.present();
+        if let Some(lost) = catalog.lost.iter().find(is_ahead) {
+            return Err(self.missing_manifest(lost));
+        }
+
         let Some(latest) = catalog.latest() else { return Ok(()) };
         let segments = self.segments()?;
         let (Index(reached), _) = catalog.archived_until(latest);

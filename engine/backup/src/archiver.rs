@@ -14,6 +14,7 @@
 //! 5. For a new base, upload the chunks of its files that the archive lacks.
 //! 6. Archive the log, at least up to the index of the view.
 //! 7. Check that all objects exist and are durable, and only then write the manifest.
+//! 8. Name the backup in the tip.
 //!
 //! A small change can make compaction rewrite many tables. A backup therefore keeps the base of the
 //! previous one while the log since that base is short, and then uploads only the new entries.
@@ -25,15 +26,14 @@
 //! one timeline at once, which is harmless because they have the same committed entries. Before it
 //! appends, an archiver compares a *fingerprint*, a short hash of an entry, to check that the
 //! timeline has the same history as its own log. If not, it leaves the timeline and reports
-//! `Error::Gap`, and its next backup starts a new one.
+//! `Error::Gap`, and its next backup starts a new one. The module `owner` keeps the copy of a
+//! directory out of the original's archive.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use strandline_disk::{Disk, OpenMode, replace_file};
 use strandline_engine::{Checkpoint, Engine, Entry, Index, LogHold};
 use strandline_wal::Lsn;
 
@@ -41,7 +41,7 @@ use crate::clock::SKEW_MAX_MS;
 use crate::error::unless_damaged;
 use crate::format::{
     self, BACKUPS, Base, CHUNK_LEN, CHUNKS, File, LOG, Manifest, NO_FINGERPRINT, SEGMENT_LEN,
-    Segment, SegmentName, TIPS, Tip,
+    Segment, SegmentName, Tip,
 };
 use crate::lease::{Holder, Lease};
 use crate::snapshot::Snapshot;
@@ -66,9 +66,6 @@ const RIVAL_GONE_AFTER: Duration = Duration::from_secs(300);
 const NO_BACKUP_YET: u64 = u64::MAX;
 /// The position of a hold that lets the whole log be trimmed.
 const HOLD_NOTHING: Index = Index(u64::MAX);
-
-/// The file that holds the name of a standalone store.
-pub const NAME_FILE: &str = "BACKUP-NAME";
 
 /// The [program](Source::program) of a store that has no state machine.
 pub const EMBEDDED: &str = "embedded";
@@ -140,28 +137,6 @@ impl Source for Embedded {
         let _ = self.0.log().sync();
         self.0.applied().min(self.0.durable())
     }
-}
-
-/// Returns the name under which the standalone store in `dir` is backed up. The first call chooses
-/// it at random and saves it in the directory.
-///
-/// # Errors
-///
-/// If the disk fails.
-pub fn standalone_name(disk: &dyn Disk, dir: &Path) -> Result<String> {
-    static CREATION: std::sync::Mutex<()> = std::sync::Mutex::new(());
-    let _guard = CREATION.lock();
-    let path = dir.join(NAME_FILE);
-    let mut id = [0; 16];
-    if disk.exists(&path)? {
-        disk.open(&path, OpenMode::Read)?.read_at(&mut id, 0)?;
-        if id.iter().all(u8::is_ascii_hexdigit) {
-            return Ok(format!("store-{}", String::from_utf8_lossy(&id)));
-        }
-    }
-    let id = random_id();
-    replace_file(disk, &path, format!("{id}\n").as_bytes())?;
-    Ok(format!("store-{id}"))
 }
 
 /// A backup that has just been completed.
@@ -240,8 +215,8 @@ pub struct Archiver {
     clock_ms: u64,
     /// The highest time of an archived entry in that era.
     entry_ms: u64,
-    /// The tips of the other timelines, as `look_for_rival` last read them.
-    other_tips: BTreeMap<String, Tip>,
+    /// The names of the manifests when `review_archive` last checked the archive.
+    listed: Vec<String>,
     /// When a rival was last noticed.
     rival_seen: Option<Instant>,
     on_archived: Box<dyn Fn() + Send>,
@@ -273,7 +248,7 @@ impl Archiver {
             written_at_archive,
             clock_ms: 0,
             entry_ms: 0,
-            other_tips: BTreeMap::new(),
+            listed: Vec::new(),
             rival_seen: None,
             on_archived: Box::new(|| {}),
             retention: None,
@@ -308,7 +283,8 @@ impl Archiver {
         written > db.reader_share() / EARLY_ARCHIVE_DIVISOR
     }
 
-    /// The archive to which this archiver writes.
+    /// The archive to which this archiver writes. A standalone store changes to a new one when it
+    /// finds another history there, such as that of a copy of its directory.
     pub fn archive(&self) -> &Archive {
         &self.archive
     }
@@ -322,33 +298,10 @@ impl Archiver {
     }
 
     /// Returns whether a *rival*, a store with another history, was found writing to the archive in
-    /// the last five minutes. That can happen among replicas. For a standalone store, it means that
-    /// a copy of its directory is running too.
+    /// the last five minutes. That can happen among replicas. A standalone store has then changed
+    /// to a new [archive](Archiver::archive).
     pub fn has_rival(&self) -> bool {
         self.rival_seen.is_some_and(|seen| seen.elapsed() < RIVAL_GONE_AFTER)
-    }
-
-    /// Notes a [rival](Archiver::has_rival) if another timeline has advanced since the last call.
-    ///
-    /// # Errors
-    ///
-    /// If the target cannot be read.
-    pub fn look_for_rival(&mut self) -> Result<()> {
-        let own = self.timeline.as_ref().map(|timeline| timeline.id.as_str());
-        let mut tips = BTreeMap::new();
-        for name in self.archive.target.list(TIPS)? {
-            if let Some(id) = name.strip_suffix(".json").filter(|id| Some(*id) != own)
-                && let Some(tip) = unless_damaged(self.archive.read_tip(id))?
-            {
-                tips.insert(id.to_owned(), tip);
-            }
-        }
-
-        if tips.iter().any(|(id, tip)| self.other_tips.get(id).is_some_and(|old| old != tip)) {
-            self.rival_seen = Some(Instant::now());
-        }
-        self.other_tips = tips;
-        Ok(())
     }
 
     /// Continues the archive's most recent timeline, if this store's log contains its last entry.
@@ -359,8 +312,54 @@ impl Archiver {
     /// If the target cannot be read, or the store cannot confirm that it is current.
     pub fn resume(&mut self) -> Result<()> {
         self.source.confirm().map_err(Error::Unavailable)?;
-        let catalog = self.archive.catalog()?;
+        let catalog = self.own_catalog()?;
         self.resume_from(&catalog)
+    }
+
+    /// Reads the catalog of an archive that this store may write. If the present archive holds
+    /// another history, a standalone store changes to a new one, and a node fails.
+    fn own_catalog(&mut self) -> Result<Catalog> {
+        let mut catalog = self.archive.catalog()?;
+        let Some(owner) = self.archive.owner.clone() else { return Ok(catalog) };
+
+        if !owner.owns(&self.archive, &catalog)?
+            || owner.is_standalone() && self.contradicts(&catalog)?
+        {
+            if !owner.is_standalone() {
+                return Err(owner.other_history(&self.archive));
+            }
+            owner.leave(&self.archive)?;
+            self.archive = owner.archive(self.archive.group())?;
+            self.timeline = None;
+            self.details = serde_json::Value::Null;
+            self.rival_seen = Some(Instant::now());
+            catalog = self.archive.catalog()?;
+        }
+
+        if catalog.backups.is_empty() {
+            owner.check_not_vanished(&self.archive)?;
+        } else {
+            self.archive.note_backup()?;
+        }
+        Ok(catalog)
+    }
+
+    /// Returns whether a standalone store lacks the most recent archived entry. Its files have then
+    /// been replaced or have lost commits, which only the archive may still have.
+    fn contradicts(&self, catalog: &Catalog) -> Result<bool> {
+        let Some(latest) = catalog.latest() else { return Ok(false) };
+        if self.source.engine().applied() < catalog.archived_until(latest).0 {
+            return Ok(true);
+        }
+        let Some(tip) = catalog.tips.get(&latest.0.timeline) else { return Ok(false) };
+        self.has_other_entry(tip)
+    }
+
+    /// Returns whether the log has another entry at the end of a timeline than its `tip` says. An
+    /// unknown fingerprint proves nothing.
+    fn has_other_entry(&self, tip: &Tip) -> Result<bool> {
+        let own = self.fingerprint(tip.index)?;
+        Ok(own != NO_FINGERPRINT && tip.fingerprint != NO_FINGERPRINT && own != tip.fingerprint)
     }
 
     fn resume_from(&mut self, catalog: &Catalog) -> Result<()> {
@@ -438,8 +437,9 @@ impl Archiver {
         let Some(mut tip) = self.timeline.as_ref().map(|timeline| timeline.tip) else { return 0 };
         // The archive has a later time than this archiver has seen. Continue from there, so that
         // `observe` starts a new era if the clock is behind it.
-        if catalog.present() > (tip.era, self.clock_ms) {
-            (tip.era, self.clock_ms) = catalog.present();
+        let present = catalog.lost.iter().map(|lost| lost.reach).fold(catalog.present(), Ord::max);
+        if present > (tip.era, self.clock_ms) {
+            (tip.era, self.clock_ms) = present;
             tip.time_ms = tip.time_ms.min(time_ms);
         }
 
@@ -454,12 +454,13 @@ impl Archiver {
     ///
     /// # Errors
     ///
-    /// If the target or the store fails, or with [`Error::TooSlow`]. Earlier backups are not
-    /// affected.
+    /// If the target or the store fails, or with [`Error::TooSlow`]. [`Error::Vanished`] if the
+    /// target has lost this store's backups, and [`Error::OtherHistory`] on the copy of a node.
+    /// Earlier backups are not affected.
     pub fn backup(&mut self, progress: &Progress) -> Result<Created> {
         self.source.confirm().map_err(Error::Unavailable)?;
         let uploaded_before = self.uploaded_bytes;
-        let catalog = self.archive.catalog()?;
+        let catalog = self.own_catalog()?;
         self.resume_from(&catalog)?;
         let (archived, checkpoint) = match self.choose_tables(&catalog)? {
             Tables::Archived(base) => (Some(base), None),
@@ -499,9 +500,10 @@ impl Archiver {
         lease.keep(progress)?;
         // The objects may have been pruned before the lease was taken, or while it had expired.
         self.check_complete(&manifest).inspect_err(|_| self.timeline = None)?;
-        // The backup exists from the moment that its manifest does, so that is written last.
-        let key = format!("{BACKUPS}/{}.json", manifest.name());
-        self.archive.target.put(&key, format::encode_json(&manifest))?;
+        // The backup exists from the moment that its manifest does, so that follows its objects.
+        self.archive.target.put(&manifest.id().key(), format::encode_json(&manifest))?;
+        self.archive.note_backup()?;
+        self.name_in_tip(&manifest)?;
 
         // Check the key again after the write. If two groups take their first backups at once with
         // different keys, at least one of them then sees the other.
@@ -516,6 +518,19 @@ impl Archiver {
         Ok(Created { backup: Backup(manifest), uploaded_bytes })
     }
 
+    /// Names a complete backup in its timeline's tip, so that a lost manifest is noticed.
+    fn name_in_tip(&mut self, manifest: &Manifest) -> Result<()> {
+        let Some(timeline) = &mut self.timeline else { return Ok(()) };
+        timeline.tip.backup = timeline.tip.backup.max(Some(manifest.id()));
+
+        // Another node may have advanced the tip, which must not go back.
+        let stored = unless_damaged(self.archive.read_tip(&timeline.id))?.unwrap_or(timeline.tip);
+        let tip = Tip { backup: stored.backup.max(timeline.tip.backup), ..stored };
+        self.archive.target.put(&format::tip_key(&timeline.id), format::encode_json(&tip))?;
+        timeline.written = (timeline.written == Some(stored)).then_some(tip);
+        Ok(())
+    }
+
     /// Returns the previous base if it is worth keeping, or else a new checkpoint. Starts a
     /// timeline if there is none to continue.
     fn choose_tables(&mut self, catalog: &Catalog) -> Result<Tables> {
@@ -525,6 +540,11 @@ impl Archiver {
         }
         if let Some(base) = self.reusable_base(catalog)? {
             return Ok(Tables::Archived(base));
+        }
+
+        // The digest need not read the damaged block, but a restore checks every one.
+        if let Some(corruption) = self.source.engine().corruption() {
+            return Err(corruption.into());
         }
 
         // A new timeline needs the log after its base, but the hold may have been released. Set it
@@ -537,7 +557,7 @@ impl Archiver {
         if self.timeline.is_none() {
             let index = checkpoint.index().0;
             let fingerprint = self.fingerprint(index)?;
-            let tip = Tip { index, fingerprint, era: 0, time_ms: 0, details_ms: 0 };
+            let tip = Tip { index, fingerprint, ..Tip::default() };
             self.clock_ms = 0;
             self.entry_ms = 0;
             self.timeline =
@@ -690,20 +710,28 @@ impl Archiver {
     /// [`Error::Gap`] if a [backup](Archiver::backup) must be taken first. After any other error
     /// the call can be repeated.
     pub fn archive_log(&mut self) -> Result<()> {
-        self.leave_pruned_timeline()?;
+        self.review_archive()?;
         self.archive_entries(&mut || Ok(()))
     }
 
-    /// Stops appending to a timeline whose backups have all been deleted, because its log cannot be
-    /// restored. That happens when another archiver of this store starts a timeline and prunes.
-    fn leave_pruned_timeline(&mut self) -> Result<()> {
+    /// Checks the archive again if its manifests have changed. Stops appending to a timeline whose
+    /// backups have all been deleted, because its log cannot be restored. That happens when another
+    /// archiver of this store starts a timeline and prunes.
+    fn review_archive(&mut self) -> Result<()> {
         let Some((backup_time_ms, _)) = self.times_ms() else { return Ok(()) };
         // One listing is much cheaper than reading every manifest.
         let prefix = format!("{backup_time_ms:013}-");
-        if self.archive.target.list(BACKUPS)?.iter().any(|name| name.starts_with(&prefix)) {
+        let listed = self.archive.target.list(BACKUPS)?;
+        let is_listed = listed.iter().any(|name| name.starts_with(&prefix));
+        if is_listed && listed == self.listed {
             return Ok(());
         }
-        let catalog = self.archive.catalog()?;
+        let catalog = self.own_catalog()?;
+        self.listed = listed;
+        if is_listed {
+            return Ok(());
+        }
+
         let has_backup = |id: &str| catalog.backups.iter().any(|backup| backup.0.timeline == id);
         let has_left = self.timeline.take_if(|timeline| !has_backup(&timeline.id)).is_some();
         if has_left && catalog.backups.iter().any(|backup| backup.time_ms() > backup_time_ms) {
@@ -732,6 +760,11 @@ impl Archiver {
         // Read the target before the store is confirmed. A store that is current has then applied
         // every entry of its own history that was found there.
         let stored = unless_damaged(self.archive.read_tip(&id))?;
+        let owner = self.archive.owner.clone();
+        // The target's volume may have gone in the middle of a backup.
+        if let Some(owner) = owner.as_ref().filter(|_| stored.is_none()) {
+            owner.check_not_vanished(&self.archive)?;
+        }
         // If the tip is still the one that this archiver wrote, the listing can be skipped.
         let is_alone = stored.is_some() && stored == written;
         let in_segment = if is_alone { None } else { self.last_entry_after(&id, tip.index)? };
@@ -760,7 +793,9 @@ impl Archiver {
         // archived. Appending its own would leave two histories, and neither could be restored.
         if let Some((index, fingerprint)) = foreign {
             self.await_committed(tip.index + 1, applied)?;
-            if Some(self.fingerprint(index)?) != fingerprint {
+            // The entries of a standalone store have no term, so a copy can have an equal one.
+            let is_own = owner.as_ref().map_or(Ok(true), |owner| owner.has_archived(&id, index))?;
+            if !is_own || Some(self.fingerprint(index)?) != fingerprint {
                 // Without a fingerprint, the segment was unreadable. It may be this store's own, so
                 // it is no evidence of a rival.
                 if fingerprint.is_some() {
@@ -771,7 +806,12 @@ impl Archiver {
             }
         }
 
-        // Another node may have seen the clock go back.
+        // The record comes first, or a crash would make these entries look like a copy's.
+        if let Some(owner) = &owner {
+            owner.note_entries(&id, applied)?;
+        }
+        // Another node may have taken a backup, or seen the clock go back.
+        tip.backup = tip.backup.max(stored.and_then(|stored| stored.backup));
         if let Some(stored) = stored.filter(|stored| stored.era > tip.era) {
             tip.era = stored.era;
             tip.time_ms = tip.time_ms.min(stored.time_ms);
@@ -804,7 +844,7 @@ impl Archiver {
         }
         // The tip comes last, so that it never promises an entry or details that a crash has kept
         // from being uploaded.
-        self.archive.target.put(&format!("{TIPS}/{id}.json"), format::encode_json(&tip))?;
+        self.archive.target.put(&format::tip_key(&id), format::encode_json(&tip))?;
         self.set_tip(tip);
         self.set_written(is_current.then_some(tip));
         if is_current {
@@ -855,11 +895,8 @@ impl Archiver {
         self.await_committed(tip.index + 1, last)?;
 
         // Check that the log still has the archived history. On a standalone store, a full sync
-        // from a `REPLICAOF` primary replaces it. An unknown fingerprint proves nothing.
-        let fingerprints = [tip.fingerprint, self.fingerprint(tip.index)?];
-        if last < tip.index
-            || !fingerprints.contains(&NO_FINGERPRINT) && fingerprints[0] != fingerprints[1]
-        {
+        // from a `REPLICAOF` primary replaces it.
+        if last < tip.index || self.has_other_entry(&tip)? {
             return Err(gap());
         }
 

@@ -107,6 +107,25 @@ pub enum Error {
         /// The time at which the lease expires unless it is renewed.
         until: String,
     },
+    /// The archive belongs to a copy of this directory, or to the one from which it was copied.
+    #[error("{url} holds the backups of another copy of this store; {remedy}")]
+    OtherHistory {
+        /// The store's directory in the target.
+        url: String,
+        /// The advice for the operator.
+        remedy: String,
+    },
+    /// The target has lost all backups of this store, as it does if its volume is not mounted.
+    #[error(
+        "the backups that this store has made in {url} are gone; mount their volume, or create the \
+         empty file {marker} to begin there afresh"
+    )]
+    Vanished {
+        /// The store's directory in the target.
+        url: String,
+        /// The file that allows new backups.
+        marker: String,
+    },
     /// The destination of a restore holds other files.
     #[error("{} is not empty, it contains {found}; restore into a new directory", dir.display())]
     NotEmpty {

@@ -4,8 +4,9 @@
 //! backups/<time>-<index>.json           a manifest
 //! chunks/<hash>                         up to 8 MiB of a table or value file
 //! log/<timeline>-<first>-<last>-<len>   a segment of consecutive log entries
-//! heads/<timeline>.json                 the tip of a timeline; the only object that is replaced
+//! heads/<timeline>.json                 the tip of a timeline
 //! details/<time>.json                   the details of the source, when they have changed
+//! orphans/list.json                     the objects that pruning has found without a manifest
 //! leases/<holder>-<expiry>-<id>         an operation in progress; empty
 //! ```
 //!
@@ -25,6 +26,7 @@ pub(crate) const LOG: &str = "log";
 /// The directory of the timelines' tips. Its name is part of the format.
 pub(crate) const TIPS: &str = "heads";
 pub(crate) const DETAILS: &str = "details";
+pub(crate) const ORPHANS: &str = "orphans";
 pub(crate) const LEASES: &str = "leases";
 
 /// The version of all objects in an archive.
@@ -139,13 +141,36 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
+    pub(crate) fn id(&self) -> BackupId {
+        BackupId { era: self.era, time_ms: self.time_ms, index: self.index }
+    }
+
+    pub(crate) fn name(&self) -> String {
+        self.id().name()
+    }
+}
+
+/// Identifies a backup. The backups of an archive are ordered by it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct BackupId {
+    pub(crate) era: u64,
+    pub(crate) time_ms: u64,
+    pub(crate) index: u64,
+}
+
+impl BackupId {
     pub(crate) fn name(&self) -> String {
         format!("{:013}-{}", self.time_ms, self.index)
+    }
+
+    /// Returns the key of the backup's manifest.
+    pub(crate) fn key(&self) -> String {
+        format!("{BACKUPS}/{}.json", self.name())
     }
 }
 
 /// The end of a timeline.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tip {
     /// The last archived entry.
     pub(crate) index: u64,
@@ -158,10 +183,18 @@ pub(crate) struct Tip {
     pub(crate) time_ms: u64,
     /// The time of the last details that were archived with this timeline, or 0.
     pub(crate) details_ms: u64,
+    /// The newest backup of this timeline. It is set only after its manifest has been written, so
+    /// it tells a lost manifest from an interrupted backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) backup: Option<BackupId>,
 }
 
 fn is_zero(number: &u64) -> bool {
     *number == 0
+}
+
+pub(crate) fn tip_key(timeline: &str) -> String {
+    format!("{TIPS}/{timeline}.json")
 }
 
 pub(crate) fn details_key(time_ms: u64) -> String {
@@ -307,7 +340,8 @@ impl<'a> Segment<'a> {
 pub(crate) mod tests {
     use super::*;
 
-    const TIP: Tip = Tip { index: 7, fingerprint: 9, era: 0, time_ms: 1000, details_ms: 900 };
+    const TIP: Tip =
+        Tip { index: 7, fingerprint: 9, era: 0, time_ms: 1000, details_ms: 900, backup: None };
 
     fn segment() -> (SegmentName, Segment<'static>) {
         let name = SegmentName { timeline: "ab".into(), first: 6, last: 7, len: 0 };
@@ -338,6 +372,8 @@ pub(crate) mod tests {
         };
         check_golden("manifest.json", &encode_json(&manifest));
         check_golden("head.json", &encode_json(&TIP));
+        let confirming = Tip { backup: Some(manifest.id()), ..TIP };
+        check_golden("head-with-backup.json", &encode_json(&confirming));
         check_golden("segment", &segment().1.encode());
     }
 

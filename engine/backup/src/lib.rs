@@ -29,6 +29,8 @@ mod details;
 mod error;
 mod format;
 mod lease;
+mod orphans;
+mod owner;
 mod progress;
 mod prune;
 mod restore;
@@ -38,11 +40,11 @@ mod target;
 mod verify;
 
 pub use archive::{Archive, Backup, Catalog};
-#[doc(hidden)]
-pub use archiver::NAME_FILE;
-pub use archiver::{Archiver, Created, EMBEDDED, Embedded, GapMonitor, Source, standalone_name};
+pub use archiver::{Archiver, Created, EMBEDDED, Embedded, GapMonitor, Source};
 pub use details::details_at;
 pub use error::{Error, Result};
+#[doc(hidden)]
+pub use owner::NAME_FILE;
 pub use progress::Progress;
 pub use prune::Pruned;
 pub use restore::{Point, RESTORED_FILE, Restore, Restored};

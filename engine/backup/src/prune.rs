@@ -2,11 +2,12 @@
 //!
 //! 1. Take a lease, so that no backup starts to use an object that is about to be deleted.
 //! 2. Read all manifests, and choose the backups to keep by the rule in `retention`.
-//! 3. List the objects that none of the kept backups needs.
+//! 3. List the objects that none of the kept backups needs. Those that no expired backup has used
+//!    either may belong to a manifest that is not listed yet, so `orphans` puts them off.
 //! 4. Delete the expired manifests, and make that durable.
 //! 5. Delete the unused objects.
 //!
-//! An interrupted run therefore leaves unused objects for the next run, and never a backup that
+//! An interrupted run therefore leaves unused objects for a later run, and never a backup that
 //! lacks an object.
 //!
 //! A backup's manifest needs the chunks of its *base* (a checkpoint of the tables), the log
@@ -15,9 +16,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::format::{BACKUPS, CHUNKS, DETAILS, LEASES, LOG, SegmentName, TIPS};
+use crate::format::{BACKUPS, CHUNKS, DETAILS, LEASES, LOG, ORPHANS, SegmentName, TIPS};
 use crate::lease::{self, Holder, Lease};
 use crate::{Archive, Backup, Catalog, Error, Progress, Result, Retention};
+
+/// The directories of an archive. The manifests come first.
+const DIRS: [&str; 7] = [BACKUPS, CHUNKS, LOG, TIPS, DETAILS, ORPHANS, LEASES];
 
 /// The result of pruning an archive.
 #[derive(Clone, Debug, Default)]
@@ -39,10 +43,15 @@ impl Archive {
     /// to the most recent state and the last day before a jump of the clock. A dry run changes
     /// nothing.
     ///
+    /// The objects of an interrupted backup or pruning are deleted by a later call, once the
+    /// backups that existed when they were first found have expired.
+    ///
     /// # Errors
     ///
-    /// [`Error::Busy`] while a backup or a restore is running, [`Error::Corrupt`] if a manifest or
-    /// a tip is unreadable, because the objects that it needs are unknown, or [`Error::Target`].
+    /// [`Error::Busy`] while a backup or a restore is running, or [`Error::Target`].
+    /// [`Error::OtherHistory`] if an archiver's store has diverged from its archive.
+    /// [`Error::Corrupt`] or [`Error::Missing`] if a manifest or a tip is unreadable or the newest
+    /// manifest is lost, because the objects that it needs are unknown.
     pub fn prune(
         &self,
         retention: Retention,
@@ -57,8 +66,16 @@ impl Archive {
         let lease =
             (!is_dry_run).then(|| Lease::take(self, Holder::Prune, progress)).transpose()?;
         let mut catalog = self.catalog()?;
+        if let Some(owner) = &self.owner
+            && !owner.owns(self, &catalog)?
+        {
+            return Err(owner.other_history(self));
+        }
         if let Some((_, error)) = catalog.damaged.pop() {
             return Err(error);
+        }
+        if let Some(lost) = catalog.lost.first() {
+            return Err(self.missing_manifest(lost));
         }
         self.check_tips(&catalog)?;
 
@@ -70,15 +87,17 @@ impl Archive {
             "the most recent state stays restorable"
         );
 
-        let all = catalog.backups.iter().map(Backup::name);
-        let expired: Vec<String> = all.filter(|name| !names.contains(name)).collect();
-        let manifests: Vec<_> =
-            expired.iter().map(|name| format!("{BACKUPS}/{name}.json")).collect();
-        let unused = self.unused_objects(&catalog, &kept)?;
+        let expired: Vec<&Backup> =
+            catalog.backups.iter().filter(|backup| !names.contains(&backup.name())).collect();
+        let manifests: Vec<_> = expired.iter().map(|backup| backup.0.id().key()).collect();
+        let (mut unused, orphans) =
+            split_off_orphans(self.unused_objects(&catalog, &kept)?, &expired);
+        unused.extend(self.review_orphans(orphans, &kept, is_dry_run)?);
         assert_unneeded(&unused, &kept);
 
         let extra = unexpired.len() - kept.len();
         let objects = manifests.len() + unused.len();
+        let expired = expired.into_iter().map(Backup::name).collect();
         let pruned = Pruned { expired, extra, kept: kept.len(), objects };
         let Some(mut lease) = lease else { return Ok(pruned) };
         progress.expect(pruned.objects as u64);
@@ -108,7 +127,7 @@ impl Archive {
         let mut pruned = Pruned::default();
 
         // As in `prune`, the manifests are durably gone before anything that they need.
-        for dir in [BACKUPS, CHUNKS, LOG, TIPS, DETAILS, LEASES] {
+        for dir in DIRS {
             let mut names = self.target.list(dir)?;
             names.retain(|name| dir != LEASES || lease::has_expired(name));
             pruned.objects += names.len();
@@ -129,7 +148,7 @@ impl Archive {
 
         if let Some(lease) = lease {
             drop(lease);
-            for dir in [BACKUPS, CHUNKS, LOG, TIPS, DETAILS, LEASES, ""] {
+            for dir in DIRS.into_iter().chain([""]) {
                 self.target.remove_empty_dir(dir)?;
             }
         }
@@ -179,13 +198,13 @@ impl Archive {
         let oldest_ms = times.chain(tip.map(|tip| tip.details_ms)).min().unwrap_or(0);
 
         let mut unused = Vec::new();
-        for dir in [BACKUPS, CHUNKS, LOG, TIPS, DETAILS, LEASES] {
+        for dir in DIRS {
             for name in self.target.list(dir)? {
                 // The log is archived without a lease, so a temporary file of a segment, a tip or
                 // details may be a write in progress. It is kept if its final object would be.
                 let stem = name.split('.').next().unwrap_or_default();
                 let is_unused = match dir {
-                    BACKUPS => name.ends_with(".tmp"),
+                    BACKUPS | ORPHANS => name.ends_with(".tmp"),
                     CHUNKS => !chunks.contains(&*name),
                     LOG => SegmentName::parse(stem).is_some_and(|segment| {
                         oldest_bases
@@ -201,6 +220,21 @@ impl Archive {
         }
         Ok(unused)
     }
+}
+
+/// Divides the keys of `unused` objects into those that the manifests of the `expired` backups
+/// account for or that no manifest can name, and the orphans.
+fn split_off_orphans(unused: Vec<String>, expired: &[&Backup]) -> (Vec<String>, Vec<String>) {
+    let chunks: BTreeSet<&str> =
+        expired.iter().flat_map(|backup| backup.0.base.chunks()).map(String::as_str).collect();
+    let is_expired = |timeline: &str| expired.iter().any(|backup| backup.0.timeline == timeline);
+
+    unused.into_iter().partition(|key| match key.split_once('/') {
+        Some((CHUNKS, name)) => chunks.contains(name) || name.ends_with(".tmp"),
+        Some((LOG | TIPS, name)) => name.split(['-', '.']).next().is_some_and(is_expired),
+        Some((DETAILS, _)) => !expired.is_empty(),
+        _ => true,
+    })
 }
 
 /// Checks the keys that are about to be deleted against each manifest that stays.

@@ -233,7 +233,7 @@ mod tests {
         // The log of the first timeline goes on until day 5, beside a backup on another.
         let mut catalog = Catalog::default();
         let time_ms = 5 * 24 * HOUR_MS;
-        let tip = Tip { index: 0, fingerprint: 0, era: 0, time_ms, details_ms: 0 };
+        let tip = Tip { time_ms, ..Tip::default() };
         catalog.tips.insert("a".into(), tip);
         back_up(&mut catalog, "a", 0);
         back_up(&mut catalog, "b", 1);

@@ -46,7 +46,11 @@ impl Archive {
         let problems: Vec<Error> = catalog.damaged.drain(..).map(|(_, error)| error).collect();
         let backups = catalog.backups.len() + problems.len();
         let mut verified = Verified { backups, objects: backups, problems };
-        verified.problems.extend((backups == 0).then(|| self.no_backup()));
+        if backups == 0 {
+            verified.problems.push(self.no_backup());
+        } else {
+            verified.problems.extend(catalog.lost.iter().map(|lost| self.missing_manifest(lost)));
+        }
 
         // Unused objects are checked too, because a later backup may adopt them.
         let manifests = || catalog.backups.iter().map(|Backup(manifest)| manifest);
@@ -76,6 +80,9 @@ impl Archive {
         }
         for time_ms in self.details_times(&catalog)? {
             verified.record(self.read_details(time_ms))?;
+        }
+        if let Some(orphans) = self.read_orphans().transpose() {
+            verified.record(orphans)?;
         }
         // The log after each backup's tables must reach as far as its manifest and its tip
         // promise.

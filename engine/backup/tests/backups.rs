@@ -704,6 +704,279 @@ fn an_archive_without_a_backup_passes_no_check() {
     assert!(matches!(archiver(&db, &target).check_objects(), Err(Error::NoBackup(_))));
 }
 
+/// Returns the path of a backup's manifest.
+fn manifest_of(backup: &Backup) -> PathBuf {
+    format!("/backups/store-1/group-1/backups/{}.json", backup.name()).into()
+}
+
+/// Regression: the chunks of a backup that the target did not show yet were deleted.
+#[test]
+fn pruning_keeps_the_objects_of_a_backup_that_is_not_visible_yet() {
+    // The tip that names the backup may lag too, and there may be no earlier backup.
+    for (count, does_tip_lag) in [(1, false), (1, true), (3, false), (3, true)] {
+        let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
+        let (archive, progress) = (archive(&target), Progress::default());
+        let mut archiver = archiver(&db, &target);
+        let mut before = target.fork(3);
+        for _ in 0..count {
+            before = target.fork(3);
+            write(&db, 0..40);
+            archiver.backup(&progress).unwrap();
+        }
+
+        let newest = archive.catalog().unwrap().backups.pop().unwrap();
+        let tips = Path::new("/backups/store-1/group-1/heads");
+        let mut lagging = vec![manifest_of(&newest)];
+        lagging.extend(does_tip_lag.then(|| tips.join(&target.list(tips).unwrap()[0])));
+        let written = target.fork(4);
+        let show = |from: &SimulatedDisk| {
+            for path in &lagging {
+                if from.exists(path).unwrap() {
+                    replace_file(&*target, path, &from.visible_content(path).unwrap()).unwrap();
+                } else {
+                    target.remove(path).unwrap();
+                }
+            }
+        };
+
+        show(&before);
+        for _ in 0..2 {
+            assert_eq!(archive.prune(ONE, false, &progress).is_ok(), does_tip_lag);
+        }
+        show(&written);
+        assert_restorable(&archive, &[newest]);
+    }
+}
+
+#[test]
+fn an_orphan_is_deleted_once_the_backups_of_its_time_have_expired() {
+    let (db, target, _) = history();
+    let orphan = Path::new("/backups/store-1/group-1/chunks/orphan");
+    replace_file(&*target, orphan, b"").unwrap();
+    let two = Retention::only_newest(2);
+
+    for is_kept in [true, true, false] {
+        archive(&target).prune(two, false, &Progress::default()).unwrap();
+        assert_eq!(target.exists(orphan).unwrap(), is_kept);
+        write(&db, 0..1);
+        archiver(&db, &target).backup(&Progress::default()).unwrap();
+    }
+    assert!(target.list(Path::new("/backups/store-1/group-1/orphans")).unwrap().is_empty());
+}
+
+/// Regression: the restore returned an older state, and verification found nothing.
+#[test]
+fn the_loss_of_the_newest_manifest_is_reported_until_the_next_backup() {
+    for is_new_timeline in [false, true] {
+        let (db, target, _) = history();
+        let (archive, progress) = (archive(&target), Progress::default());
+        for _ in 0..if is_new_timeline { 30 } else { 1 } {
+            db.flush().unwrap();
+            write(&db, 0..100);
+        }
+        let lost = archiver(&db, &target).backup(&progress).unwrap().backup;
+        target.remove(&manifest_of(&lost)).unwrap();
+
+        let problems = archive.verify(&progress).unwrap().problems;
+        assert!(matches!(&problems[..], [Error::Missing { url }] if url.contains(&lost.name())));
+        // On the same timeline, the log still leads to the latest state.
+        match restore(&archive, &Point::Latest) {
+            Ok(digest) => assert_eq!((digest, is_new_timeline), (lost.digest(), false)),
+            Err(error) => assert!(is_new_timeline && error.is_damage(), "{error}"),
+        }
+
+        write(&db, 0..1);
+        archiver(&db, &target).backup(&progress).unwrap();
+        assert!(archive.verify(&progress).unwrap().problems.is_empty());
+        assert_eq!(restore(&archive, &Point::Latest).unwrap(), db.digest().unwrap());
+    }
+}
+
+/// Stores that record their backups in their directories. A fork of a disk is like the clone of a
+/// virtual machine: nothing in it shows that it is a copy.
+mod owners {
+    use super::*;
+
+    struct Store {
+        disk: Arc<SimulatedDisk>,
+        db: Engine,
+    }
+
+    impl Store {
+        fn on(disk: Arc<SimulatedDisk>) -> Store {
+            Store { db: open(&disk), disk }
+        }
+
+        /// Returns a store with one backup in `target`.
+        fn backed_up(target: &Arc<SimulatedDisk>) -> Store {
+            let store = Store::on(SimulatedDisk::new(1));
+            write(&store.db, 0..40);
+            store.back_up(target).unwrap();
+            store
+        }
+
+        fn fork(&self) -> Store {
+            let disk = self.disk.fork(9);
+            disk.restart();
+            Store::on(disk)
+        }
+
+        fn archiver(&self, target: &Arc<SimulatedDisk>) -> Result<Archiver> {
+            let (disk, dir) = (self.disk.clone(), Path::new(DIR));
+            let archive = target_on(target).archive_of(disk, dir, None, GroupId::FIRST)?;
+            Ok(Archiver::new(Embedded(self.db.clone()), archive))
+        }
+
+        /// Takes a backup and deletes all earlier ones.
+        fn back_up(&self, target: &Arc<SimulatedDisk>) -> Result<Archiver> {
+            let mut archiver = self.archiver(target)?;
+            archiver.backup(&Progress::default())?;
+            archiver.archive().prune(ONE, false, &Progress::default())?;
+            Ok(archiver)
+        }
+
+        /// Writes until the log no longer has the archived entries.
+        fn churn(&self, first_key: u64) {
+            for _ in 0..30 {
+                self.db.flush().unwrap();
+                write(&self.db, first_key..first_key + 100);
+            }
+        }
+
+        fn assert_is_latest_in(&self, archive: &Archive) {
+            assert_eq!(restore(archive, &Point::Latest).unwrap(), self.db.digest().unwrap());
+        }
+    }
+
+    fn target_on(disk: &Arc<SimulatedDisk>) -> Target {
+        Target::on_disk(disk.clone(), Path::new("/backups"))
+    }
+
+    /// Regression: the clone became the latest backup of the original, and pruned the others.
+    #[test]
+    fn a_clone_that_has_diverged_gets_an_archive_of_its_own() {
+        let divergences: [fn(&Store, u64); 3] = [
+            |store, key| _ = write(&store.db, key..key + 1),
+            Store::churn,
+            // The last entries of the two logs are equal.
+            |store, key| _ = [key..key + 1, 0..1].map(|keys| write(&store.db, keys)),
+        ];
+        for diverge in divergences {
+            let target = SimulatedDisk::new(2);
+            let original = Store::backed_up(&target);
+            let clone = original.fork();
+            diverge(&original, 100);
+            let first = original.back_up(&target).unwrap();
+
+            diverge(&clone, 200);
+            let pruned =
+                clone.archiver(&target).unwrap().archive().prune(ONE, false, &Progress::default());
+            assert!(matches!(pruned, Err(Error::OtherHistory { .. })));
+            let second = clone.back_up(&target).unwrap();
+
+            original.assert_is_latest_in(first.archive());
+            clone.assert_is_latest_in(second.archive());
+            assert!(matches!(target_on(&target).only_store(), Err(Error::InvalidInput(_))));
+        }
+    }
+
+    #[test]
+    fn a_running_archiver_leaves_the_archive_that_a_clone_has_written() {
+        for is_new_timeline in [false, true] {
+            let target = SimulatedDisk::new(2);
+            let original = Store::backed_up(&target);
+            let mut running = original.back_up(&target).unwrap();
+            let clone = original.fork();
+            if is_new_timeline {
+                clone.churn(200);
+            }
+            write(&clone.db, 200..201);
+            let mut other = clone.archiver(&target).unwrap();
+            other.backup(&Progress::default()).unwrap();
+
+            write(&original.db, 100..101);
+            assert!(matches!(running.archive_log(), Err(Error::Gap(_))));
+            running.backup(&Progress::default()).unwrap();
+            original.assert_is_latest_in(running.archive());
+            clone.assert_is_latest_in(other.archive());
+        }
+    }
+
+    #[test]
+    fn a_store_without_a_record_continues_its_archive_unless_it_lacks_entries() {
+        let target = SimulatedDisk::new(2);
+        let original = Store::backed_up(&target);
+        let forget = |store: &Store| store.disk.remove(Path::new("/store/BACKUP-HISTORY")).unwrap();
+        let clone = original.fork();
+
+        forget(&original);
+        original.churn(100);
+        original.back_up(&target).unwrap();
+        original.assert_is_latest_in(&target_on(&target).only_store().unwrap()[0]);
+
+        forget(&clone);
+        clone.back_up(&target).unwrap();
+        assert_eq!(target_on(&target).stores().unwrap().len(), 2);
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn a_store_keeps_its_archive_after_a_fault_in_either_disk() {
+        let target = SimulatedDisk::new(2);
+        let store = Store::backed_up(&target);
+        write(&store.db, 50..51);
+        let check = |store: &Store, target: &Arc<SimulatedDisk>| {
+            store.archiver(target).unwrap().backup(&Progress::default()).unwrap();
+            store.assert_is_latest_in(&target_on(target).only_store().unwrap()[0]);
+        };
+
+        let back_up = |target: &_| store.fork().archiver(target)?.backup(&Progress::default());
+        let recorded = store.fork();
+        recorded.archiver(&target.fork(3)).unwrap().backup(&Progress::default()).unwrap();
+        with_each_fault(&target, back_up, |target, _| check(&recorded.fork(), target));
+
+        for step in 0.. {
+            let (store, target) = (store.fork(), target.fork(step));
+            store.disk.fail_at(store.disk.operations() + step, Fault::PowerCut);
+            let is_complete = store.back_up(&target).is_ok();
+            let Store { disk, db } = store;
+            drop(db);
+            disk.clear_faults();
+            disk.power_cut();
+            check(&Store::on(disk), &target);
+            if is_complete {
+                break;
+            }
+        }
+    }
+
+    #[test]
+    fn a_store_whose_disk_is_full_is_still_archived() {
+        let target = SimulatedDisk::new(2);
+        let store = Store::backed_up(&target);
+        let mut archiver = store.back_up(&target).unwrap();
+        write(&store.db, 50..51);
+        store.disk.set_capacity(Some(store.disk.used()));
+
+        archiver.archive_log().unwrap();
+        archiver.backup(&Progress::default()).unwrap();
+        store.assert_is_latest_in(&target_on(&target).only_store().unwrap()[0]);
+    }
+
+    /// Regression: the backups went to the disk below the mount point.
+    #[test]
+    fn a_target_that_has_become_empty_is_not_written_without_permission() {
+        let store = Store::backed_up(&SimulatedDisk::new(2));
+        let unmounted = SimulatedDisk::new(3);
+        assert!(matches!(store.back_up(&unmounted), Err(Error::Vanished { .. })));
+        assert!(unmounted.files().is_empty());
+
+        unmounted.create_dir_all(Path::new("/backups")).unwrap();
+        replace_file(&*unmounted, Path::new("/backups/BEGIN-AFRESH"), b"").unwrap();
+        store.assert_is_latest_in(store.back_up(&unmounted).unwrap().archive());
+    }
+}
+
 /// Opens a store on a disk of 16 MiB.
 fn open_small(disk: &Arc<SimulatedDisk>) -> Engine {
     disk.set_capacity(Some(16 << 20));

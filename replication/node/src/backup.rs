@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_backup::{RESTORED_FILE, Source, standalone_name};
+use strandline_backup::{RESTORED_FILE, Source};
 use strandline_disk::replace_file;
 use strandline_engine::{Engine, Index, StateMachine};
 use strandline_replication::group::GroupMachine;
@@ -83,8 +83,7 @@ pub fn replaying(machine: Box<dyn Application>) -> Box<dyn StateMachine> {
 ///
 /// # Errors
 ///
-/// [`Error::Unavailable`] on a witness or a fenced node, or if the name of a local store cannot be
-/// saved.
+/// [`Error::Unavailable`] on a witness or a fenced node, or if the disk fails.
 #[doc(hidden)]
 pub fn archiver(
     node: Option<&Node>,
@@ -96,13 +95,14 @@ pub fn archiver(
     if group.is_witness() {
         return Err(Error::Unavailable("this node is a witness and holds no data".into()));
     }
-    let name = match node.map(Node::map) {
-        Some(Some(map)) => format!("cluster-{}", map.cluster),
+    let cluster = match node.map(Node::map) {
+        Some(Some(map)) => Some(format!("cluster-{}", map.cluster)),
         Some(None) => return Err(Error::Unavailable("this node is fenced".into())),
-        None => standalone_name(&*disk::open_plain(dir)?, dir)?,
+        None => None,
     };
+    let archive = target.archive_of(disk::open_plain(dir)?, dir, cluster, group.id())?;
     let source = GroupSource { node: node.cloned(), group: group.clone(), program };
-    Ok(Archiver::new(source, target.archive(&name, group.id())))
+    Ok(Archiver::new(source, archive))
 }
 
 struct GroupSource {

@@ -232,7 +232,7 @@ impl Task {
             let error = running.run(&backups, &scheduled.clone().unwrap_or_default(), group, url);
             let error = error.err();
             // The schedule may not run into the same problem. It ends the alert when it succeeds.
-            if let Some(error @ Error::Target { .. }) = error.as_ref()
+            if let Some(error @ (Error::Target { .. } | Error::Vanished { .. })) = error.as_ref()
                 && scheduled.is_some()
             {
                 let reason = error.to_string();

@@ -34,7 +34,7 @@ use strandline_node::{GroupId, Node, NodeId};
 use strandline_replication::cluster::Health;
 
 use crate::backup::state::{Backups, Reporters, SharedArchiver, Status};
-use crate::core::events::{Event, RIVAL_WRITES, Record};
+use crate::core::events::{Event, Record};
 use crate::peers::{self, Json, notify, requests, serve_async};
 use crate::sync::lock;
 use job::PollBackup;
@@ -126,6 +126,10 @@ fn open_archiver<'a>(
     let key = backups.core.config().backup_key()?;
     let target = Target::open(url)?.with_key(key);
     let mut archiver = backup::archiver(node, store.group(), &dir, PROGRAM, &target)?;
+    // A node that takes over may never have seen the target with its volume mounted.
+    if lock(&backups.used_url).as_deref() == Some(url) {
+        archiver.archive().note_backup()?;
+    }
 
     let backups = Arc::downgrade(backups);
     let url = url.to_owned();
@@ -158,16 +162,6 @@ fn check_complete(
     Ok(())
 }
 
-/// Describes the problem if a copy of this standalone server writes to the same archive.
-fn rivalry(backups: &Backups, archiver: &Archiver) -> Option<String> {
-    (!backups.core.role.shares_archives() && archiver.has_rival()).then(|| {
-        format!(
-            "{RIVAL_WRITES} to {}, so a restore may return the data of either",
-            archiver.archive().store_url()
-        )
-    })
-}
-
 /// Takes a backup with the `archiver` in `shared`. If `url` is the configured target, also reports
 /// it and applies the retention.
 fn back_up(
@@ -186,10 +180,17 @@ fn back_up(
         archiver.record_retention(backups.core.config().backup_retention());
     }
     let created = archiver.backup(progress).inspect(|created| {
+        if backups.core.node().is_none() && archiver.has_rival() {
+            tracing::warn!(
+                url = archiver.archive().store_url(),
+                "the earlier archive holds another history, such as that of a copy of this \
+                 server's directory; this server has begun a new one"
+            );
+        }
         if configured_url(backups).as_deref() == Some(url) {
             let group = archiver.archive().group().0;
             let name = created.backup.name();
-            let problem = rivalry(backups, archiver).or_else(|| lock(&backups.incomplete).clone());
+            let problem = lock(&backups.incomplete).clone();
             if problem.is_none() {
                 backups.core.events.emit(Event::BackupCompleted { group, name });
             }
@@ -203,11 +204,6 @@ fn back_up(
 
 /// Deletes the expired and the extra backups.
 fn prune(backups: &Backups, archiver: &Archiver) {
-    // The newest backups may be those of the other server.
-    if rivalry(backups, archiver).is_some() {
-        return;
-    }
-
     let archive = archiver.archive();
     let group = archive.group().0;
     let pruned = retention_of(backups, archive).and_then(|retention| {
@@ -311,6 +307,9 @@ fn record(
     }
 
     if let Some(from) = from {
+        if report.last_archive_ms != 0 {
+            *lock(&backups.used_url) = Some(url.into());
+        }
         let now = Instant::now();
         let mut reporters = lock(&backups.reporters);
         if reporters.entry(group).or_insert_with(|| Reporters::new(now)).note(from, &report, now) {

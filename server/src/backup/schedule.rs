@@ -18,7 +18,7 @@ use strandline_node::platform::thread::{self, JoinHandle};
 
 use super::{
     announce, back_up, candidates, check_complete, configured_url, groups, known_error,
-    open_archiver, publish, publish_error, rivalry,
+    open_archiver, publish, publish_error,
 };
 use crate::backup::state::{Age, Backups, Reporters, SharedArchiver, Worker};
 use crate::core::Store;
@@ -348,9 +348,6 @@ impl Schedule {
         self.archived = Some(started);
         self.backups.core.events.emit_change(Event::BackupGapEnded { group: self.group.0 });
 
-        if !self.backups.core.role.shares_archives() {
-            archiver.look_for_rival()?;
-        }
         self.check_target(archiver)?;
         Ok(true)
     }
@@ -370,7 +367,7 @@ impl Schedule {
             Err(Error::NoBackup(reason)) => Some(reason),
             checked => checked.map(|()| None)?,
         };
-        *lock(&backups.incomplete) = problem.or_else(|| rivalry(backups, archiver));
+        *lock(&backups.incomplete) = problem;
         Ok(())
     }
 

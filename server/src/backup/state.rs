@@ -30,6 +30,8 @@ pub struct Backups {
     pub(crate) archived: Mutex<BTreeMap<GroupId, Instant>>,
     /// The reason why the target cannot be restored, if this node does not see all groups in it.
     pub(crate) incomplete: Mutex<Option<String>>,
+    /// The last target in which a node of the cluster has reported a backup.
+    pub(crate) used_url: Mutex<Option<String>>,
     /// The latest jobs, each with its id.
     pub(crate) jobs: Mutex<VecDeque<(u64, JobState)>>,
     /// The tasks of any node's jobs, by job and group.
@@ -63,6 +65,7 @@ impl Backups {
             reporters: Mutex::default(),
             archived: Mutex::default(),
             incomplete: Mutex::default(),
+            used_url: Mutex::default(),
             jobs: Mutex::default(),
             tasks: Mutex::default(),
         }

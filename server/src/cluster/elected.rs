@@ -36,10 +36,6 @@ impl Role for Elected {
         store.group().status().cluster.map(|status| status.nodes.cluster.to_string())
     }
 
-    fn shares_archives(&self) -> bool {
-        true
-    }
-
     fn removes_stores(&self) -> bool {
         true
     }

@@ -275,6 +275,7 @@ impl<'a> Call<'a> {
     /// Looks for the files of a snapshot transfer, and for those that the store does not use.
     fn check_other_files(&self) -> Result<()> {
         let (disk, dir) = self.store.location();
+        let disk = &**disk;
         let group = self.group();
         let held = |path: Option<PathBuf>| path.map(|path| Error::NotErased(Holder::File(path)));
 

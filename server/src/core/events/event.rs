@@ -4,9 +4,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Starts the reason of a failed backup if two standalone servers write to one archive.
-pub(crate) const RIVAL_WRITES: &str = "another server writes";
-
 /// The checks whose failure means that writes fail, or that data has only one copy.
 const CRITICAL_CHECKS: [&str; 5] =
     ["diverged", "hung-disk", "min-in-sync", "min-replicas-to-write", "read-only"];
@@ -488,10 +485,6 @@ impl Event {
             }
             Event::ModeChanged { mode: Mode::Shedding, .. } => {
                 "Reduce the load, set rate limits, or add nodes."
-            }
-            Event::BackupFailed { reason, .. } if reason.starts_with(RIVAL_WRITES) => {
-                "One of the two servers runs on a copy of the other's directory. Stop that one, \
-                 which may be this one, and delete BACKUP-NAME in its directory."
             }
             Event::BackupFailed { .. } | Event::BackupOverdue { .. } => {
                 "Check that the backup target is reachable and has space. In a cluster, all nodes \

@@ -19,7 +19,6 @@ use tokio::sync::broadcast;
 
 use crate::sync::lock;
 
-pub(crate) use event::RIVAL_WRITES;
 pub use event::{Event, Mode, Severity};
 
 /// The number of events in the history.

@@ -42,9 +42,6 @@ pub(crate) trait Role: Debug + Send + Sync {
     /// the cluster.
     fn origin_of(&self, store: &Store, index: Index) -> Option<String>;
 
-    /// Returns whether other nodes may write to the backup archive of a store.
-    fn shares_archives(&self) -> bool;
-
     /// Returns whether a store can be removed while the server runs.
     fn removes_stores(&self) -> bool;
 

@@ -175,10 +175,6 @@ impl Role for PrimaryOrReplica {
         self.replication.history().at(index).map(|timeline| format!("{:x}", timeline.id))
     }
 
-    fn shares_archives(&self) -> bool {
-        false
-    }
-
     fn removes_stores(&self) -> bool {
         false
     }

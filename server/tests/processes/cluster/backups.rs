@@ -58,6 +58,25 @@ fn a_node_that_returns_is_relied_on_only_once_it_archives() {
     await_backup();
 }
 
+#[test]
+#[ignore = "slow"]
+fn a_node_that_takes_over_does_not_begin_afresh_in_an_unmounted_target() {
+    let mut cluster = Cluster::start(3);
+    let [target, away] = ["backups", "away"].map(|name| cluster.dir.0.join(name));
+    for index in 0..3 {
+        let command = format!("CONFIG SET backup-to {}", target.display());
+        assert_eq!(cluster.client(index).ask(&command), "OK");
+    }
+    for index in 1..3 {
+        cluster.client(index).await_backup();
+    }
+
+    cluster.kill(0);
+    fs::rename(&target, away).unwrap();
+    cluster.client(1).await_reply("info persistence", |info| info.contains("mount their volume"));
+    assert!(!target.exists());
+}
+
 /// Returns the directory of a group's archive.
 fn archive(target: &Path, group: u64) -> PathBuf {
     let cluster = fs::read_dir(target).unwrap().next().unwrap().unwrap();
