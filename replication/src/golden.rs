@@ -3,7 +3,7 @@
 use std::path::Path;
 
 /// The version of the peer protocol, which covers the messages that have none of their own.
-pub(crate) const PEER_PROTOCOL: u16 = 17;
+pub(crate) const PEER_PROTOCOL: u16 = 18;
 
 /// Asserts that the file `name` of format `version` holds `samples`, one on each line.
 ///

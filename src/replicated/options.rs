@@ -66,8 +66,8 @@ impl NodeOptions {
         self.with(|node| node.security.cluster_name = name.into())
     }
 
-    /// Authenticates peers with the shared secret in this file. Traffic is not encrypted. A secret
-    /// or TLS is required unless all nodes have loopback addresses.
+    /// Authenticates and encrypts peer connections with the shared secret in this file. A secret or
+    /// TLS is required unless all nodes have loopback addresses and run as the same user.
     pub fn secret_file(self, path: impl Into<PathBuf>) -> Self {
         self.with(|node| node.secret_file = Some(path.into()))
     }

@@ -28,7 +28,7 @@
 //! | `joining` | founds or joins a cluster, and so creates the `Node` |
 //! | `node` | opens and removes replicas, and runs the periodic work of a cluster member |
 //! | `group` | runs one group: proposals, reads, and the threads that step its Raft replica |
-//! | `transport` | authenticated connections between the nodes |
+//! | `transport` | encrypted connections between the nodes |
 //! | `platform` | clocks, threads, disks and sockets, which are either real or simulated |
 //!
 //! A replica is *idle* after two seconds with nothing but heartbeats, and *busy* otherwise. A

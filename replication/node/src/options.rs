@@ -36,7 +36,7 @@ pub struct NodeOptions {
     pub join: Vec<String>,
     /// The client address of each listed server, by its peer address.
     pub servers: BTreeMap<String, String>,
-    /// A secret or TLS is required unless all nodes have loopback addresses. Only TLS encrypts.
+    /// A secret or TLS is required unless all nodes have loopback addresses and run as one user.
     pub security: Security,
     /// The file from which the shared secret is loaded, in place of the one in `security`.
     pub secret_file: Option<PathBuf>,

@@ -355,7 +355,7 @@ mod tests {
 
     #[test]
     fn the_golden_messages_are_read_and_written() {
-        let golden = include_str!("../../testdata/format/v17/backup-service.txt");
+        let golden = include_str!("../../testdata/format/v18/backup-service.txt");
         assert_json::<Status>(golden, "status");
         assert_json::<TaskState>(golden, "poll-reply");
     }

@@ -65,12 +65,6 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     server.streams.attach(&node);
     crate::backup::serve(&server.backups, &node);
     let config = server.config().clone();
-    if server.needs_password() && !config.authenticates_peers() {
-        tracing::warn!(
-            "passwords do not protect the peer port from other users of this machine; set \
-             cluster-secret-file"
-        );
-    }
 
     let options = start::group_options(&config);
     if config.cluster_enabled != server.is_sharded(DEFAULT_DATABASE) {

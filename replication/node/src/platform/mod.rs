@@ -16,3 +16,4 @@ pub mod net;
 pub mod simulation;
 pub mod task;
 pub mod thread;
+pub(crate) mod user_key;

@@ -1,37 +1,35 @@
-//! Authenticated UDP datagrams between nodes, which carry the heartbeats of the failure detector.
+//! Encrypted UDP datagrams between nodes, which carry the heartbeats of the failure detector.
 //! `Peers` owns the socket and supplies the keys. See `docs/format/peer-protocol.md`.
 //!
 //! ```text
 //! 0       4        12        20
-//! +-------+--------+---------+---------+-----+
-//! | magic | sender | counter | payload | tag |
-//! +-------+--------+---------+---------+-----+
+//! +-------+--------+---------+------------+-----+
+//! | magic | sender | counter | ciphertext | tag |
+//! +-------+--------+---------+------------+-----+
 //! ```
 //!
 //! A node sends datagrams to a peer only while its TCP connection to that peer is open, under a key
 //! from that connection's handshake. The key is therefore specific to the two nodes, the direction
-//! and the lifetime of both processes, and a counter is enough to detect a replay. A datagram that
-//! fails any check is counted and has no other effect.
+//! and the lifetime of both processes, and a counter is enough to detect a replay. The sender
+//! selects the key and the counter is the nonce, so neither can be changed. A datagram that fails
+//! any check is counted and has no other effect.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Mutex;
 
-use hmac::{Hmac, Mac};
-use sha2::Sha256;
 use strandline_replication::cluster::DATAGRAM_PAYLOAD_MAX;
 use strandline_replication::group::NodeId;
 
-use super::secret::{self, MAC_LEN};
+use super::noise::{Nonce, Session, TAG_LEN};
 use crate::platform::net::UdpSocket;
 use crate::sync::lock;
 
-const MAGIC: [u8; 4] = *b"SLD1";
+const MAGIC: [u8; 4] = *b"SLD2";
 const SENDER: usize = 4;
 const COUNTER: usize = SENDER + 8;
 const HEADER_LEN: usize = COUNTER + 8;
-const TAG_LEN: usize = 16;
 
 /// The longest datagram. It fits the smallest packet that IPv6 must carry without fragments.
 const DATAGRAM_LEN_MAX: usize = HEADER_LEN + DATAGRAM_PAYLOAD_MAX + TAG_LEN;
@@ -82,7 +80,7 @@ impl ReplayWindow {
 
 struct Recipient {
     address: SocketAddr,
-    mac: Hmac<Sha256>,
+    session: Session,
     counter: u64,
 }
 
@@ -91,7 +89,7 @@ struct DatagramState {
     /// `None` if the port could not be bound, and once the transport has stopped.
     socket: Option<UdpSocket>,
     recipients: BTreeMap<NodeId, Recipient>,
-    senders: BTreeMap<NodeId, (Hmac<Sha256>, ReplayWindow)>,
+    senders: BTreeMap<NodeId, (Session, ReplayWindow)>,
     stats: DatagramStats,
 }
 
@@ -116,9 +114,10 @@ impl Datagrams {
         lock(&self.state).socket = None;
     }
 
-    /// Starts sending to `peer`, to which a connection has opened at `address`.
-    pub(super) fn start_sending(&self, peer: NodeId, address: SocketAddr, key: &[u8; MAC_LEN]) {
-        let recipient = Recipient { address, mac: secret::mac(key), counter: 0 };
+    /// Starts sending to `peer`, to which a connection has opened at `address`. A session must
+    /// be passed only once, because the nonces start again.
+    pub(super) fn start_sending(&self, peer: NodeId, address: SocketAddr, session: Session) {
+        let recipient = Recipient { address, session, counter: 0 };
         lock(&self.state).recipients.insert(peer, recipient);
     }
 
@@ -126,9 +125,9 @@ impl Datagrams {
         lock(&self.state).recipients.remove(&peer);
     }
 
-    /// Accepts datagrams from `peer` under this key, in place of any earlier one.
-    pub(super) fn accept_from(&self, peer: NodeId, key: &[u8; MAC_LEN]) {
-        lock(&self.state).senders.insert(peer, (secret::mac(key), ReplayWindow::new()));
+    /// Accepts datagrams from `peer` in this session, in place of any earlier one.
+    pub(super) fn accept_from(&self, peer: NodeId, session: Session) {
+        lock(&self.state).senders.insert(peer, (session, ReplayWindow::new()));
     }
 
     /// Forgets the keys of nodes that have been removed.
@@ -163,26 +162,25 @@ impl Datagrams {
             // unreachable". It does not affect receiving.
             let Ok(len) = socket.recv(&mut buffer).await else { continue };
             if let Some((from, payload)) = self.open(&buffer[..len]) {
-                take(from, payload);
+                take(from, &payload);
             }
         }
     }
 
-    /// Builds the next datagram for `to`, with its tag. Returns `None` if there is no connection.
+    /// Builds the next datagram for `to`. Returns `None` if there is no connection.
     fn seal(&self, to: NodeId, payload: &[u8]) -> Option<(SocketAddr, Vec<u8>)> {
         let mut state = lock(&self.state);
         let recipient = state.recipients.get_mut(&to)?;
         recipient.counter += 1;
         let sender = self.own.0.to_le_bytes();
         let counter = recipient.counter.to_le_bytes();
-        let mut bytes = [&MAGIC[..], &sender, &counter, payload].concat();
-        let tag = recipient.mac.clone().chain_update(&bytes).finalize().into_bytes();
-        bytes.extend_from_slice(&tag[..TAG_LEN]);
+        let mut bytes = [&MAGIC[..], &sender, &counter].concat();
+        recipient.session.encrypt(Nonce::Datagram(recipient.counter), payload, &mut bytes);
         Some((recipient.address, bytes))
     }
 
-    /// Verifies and counts a received datagram. Returns its sender and payload if it is valid.
-    fn open<'a>(&self, bytes: &'a [u8]) -> Option<(NodeId, &'a [u8])> {
+    /// Decrypts and counts a received datagram. Returns its sender and payload if it is valid.
+    fn open(&self, bytes: &[u8]) -> Option<(NodeId, Vec<u8>)> {
         let DatagramState { senders, stats, .. } = &mut *lock(&self.state);
         let has_valid_len = (HEADER_LEN + TAG_LEN..=DATAGRAM_LEN_MAX).contains(&bytes.len());
         if !has_valid_len || !bytes.starts_with(&MAGIC) {
@@ -192,12 +190,13 @@ impl Datagrams {
         let number_at =
             |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| bytes[at + byte]));
         let from = NodeId(number_at(SENDER));
-        let (signed, tag) = bytes.split_at(bytes.len() - TAG_LEN);
+        let nonce = Nonce::Datagram(number_at(COUNTER));
+        let mut payload = Vec::new();
         // The tag is checked first, so that a forged counter cannot move the window.
-        let is_signed = |mac: &Hmac<Sha256>| {
-            mac.clone().chain_update(signed).verify_truncated_left(tag).is_ok()
-        };
-        let Some((_, window)) = senders.get_mut(&from).filter(|(mac, _)| is_signed(mac)) else {
+        let sender = senders.get_mut(&from);
+        let Some((_, window)) = sender
+            .filter(|(session, _)| session.decrypt(nonce, &bytes[HEADER_LEN..], &mut payload))
+        else {
             stats.forged += 1;
             return None;
         };
@@ -206,7 +205,7 @@ impl Datagrams {
             return None;
         }
         stats.received += 1;
-        Some((from, &signed[HEADER_LEN..]))
+        Some((from, payload))
     }
 }
 
@@ -217,8 +216,9 @@ mod tests {
     fn pair() -> (Datagrams, Datagrams) {
         let address: SocketAddr = "127.0.0.1:0".parse().unwrap();
         let [one, two] = [1, 2].map(|id| Datagrams::bind(NodeId(id), address));
-        one.start_sending(NodeId(2), address, &[7; MAC_LEN]);
-        two.accept_from(NodeId(1), &[7; MAC_LEN]);
+        let [dialer, acceptor] = Session::pair();
+        one.start_sending(NodeId(2), address, dialer);
+        two.accept_from(NodeId(1), acceptor);
         (one, two)
     }
 
@@ -241,23 +241,24 @@ mod tests {
             changed[at] ^= 0x10;
             assert_eq!((two.open(&changed), two.open(&bytes[..at])), (None, None), "byte {at}");
         }
-        assert_eq!(two.open(&bytes), Some((NodeId(1), &b"payload"[..])));
+        assert_eq!(two.open(&bytes), Some((NodeId(1), b"payload".to_vec())));
     }
 
     #[test]
     fn a_datagram_of_an_earlier_connection_is_rejected() {
         let (one, two) = pair();
         let (_, bytes) = one.seal(NodeId(2), b"payload").unwrap();
-        two.accept_from(NodeId(1), &[8; MAC_LEN]);
+        let [_, newer] = Session::pair();
+        two.accept_from(NodeId(1), newer);
         assert_eq!((two.open(&bytes), two.stats().forged), (None, 1));
     }
 
-    /// The tag was computed with an independent HMAC implementation.
+    /// The golden file of the link has the encrypted bytes.
     #[test]
-    fn a_datagram_has_the_documented_layout() {
+    fn a_datagram_has_the_documented_layout_and_hides_its_payload() {
         let (_, bytes) = pair().0.seal(NodeId(2), b"payload").unwrap();
-        let (signed, tag) = bytes.split_at(bytes.len() - TAG_LEN);
-        assert_eq!(signed, b"SLD1\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0payload");
-        assert_eq!(tag, b"\xb7\xdf\x95\x06\x45\x79\x01\xa3\x65\xca\xbb\x9e\x8f\x0e\xc6\x20");
+        let (header, sealed) = bytes.split_at(HEADER_LEN);
+        assert_eq!(header, b"SLD2\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0");
+        assert!(sealed.len() == b"payload".len() + TAG_LEN && !sealed.starts_with(b"payload"));
     }
 }

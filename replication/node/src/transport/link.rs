@@ -3,7 +3,7 @@
 //! ```text
 //!   Link::dial --+                        +--> Writer: batches queued frames into few writes
 //!                +--> handshake --> run --+
-//! Link::accept --+                        +--> receive: passes frames to a callback
+//! Link::accept --+                        +--> Reader: passes frames to a callback
 //! ```
 //!
 //! The dialer sends frames and the acceptor receives them; a second connection serves the other
@@ -12,48 +12,48 @@
 //! reading.
 //!
 //! An unauthenticated peer can make this node read only the handshake. Afterwards, memory is
-//! allocated for bytes that have arrived, not for announced lengths. A secret protects frames from
-//! modification. Only TLS also encrypts them.
+//! allocated for bytes that have arrived, not for announced lengths. Frames that others could see
+//! are encrypted, by TLS or else in the records of a [Noise](super::noise) session.
 
 mod bundle;
 mod error;
 mod frame;
 mod handshake;
+mod keys;
+mod reader;
+mod record;
 mod stream;
 #[cfg(test)]
 mod tests;
 mod writer;
 
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
 use strandline_replication::group::NodeId;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use bundle::Bundler;
 pub(crate) use bundle::MESSAGE_LEN_MAX as ROUTINE_LEN_MAX;
 pub use error::{Error, Result};
 #[cfg(test)]
 pub(crate) use frame::FRAME_COST;
 pub(crate) use frame::PIECE_LEN;
 pub use frame::{BODY_LEN_MAX, CONTROL_LEN_MAX, Frame, FrameKind, URGENT_LEN_MAX};
-use frame::{Opener, Sealer};
-use handshake::{
-    ANSWER_LEN, HELLO_LEN, Hello, HelloStatus, NO_CLUSTER, NONCE_LEN, PROOF_LEN, Role, Transcript,
-    decode_answer, encode_answer,
-};
+use handshake::{HELLO_LEN, Hello, HelloStatus, NO_CLUSTER, NONCE_LEN, Role, encode_answer};
 pub(crate) use handshake::{Identity, VERSION};
+use keys::{Credential, Keys};
+use reader::Reader;
+use record::{Decryptor, Encryptor};
 use stream::{Stream, TLS_HANDSHAKE};
 pub(crate) use writer::Writer;
 
-use crate::platform::clock::{self, Instant};
+use crate::platform::clock;
 use crate::platform::net::TcpStream;
 use crate::transport::NO_NODE;
 use crate::transport::Stripe;
+use crate::transport::noise::{MESSAGE_LEN, Session};
 use crate::transport::peers::Outgoing;
-use crate::transport::secret::{MAC_LEN, Secret};
 
 /// How often an idle end sends a keepalive.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -64,14 +64,6 @@ pub const MISSED_KEEPALIVES_MAX: u32 = 5;
 const HANDSHAKE_MAX: Duration = Duration::from_secs(3);
 /// The most bytes of a refused TLS handshake that are discarded: one record.
 const DISCARDED_LEN_MAX: u64 = 16 << 10;
-/// The least free space in the buffer for one read.
-const READ_LEN: usize = 64 << 10;
-/// A read buffer that has grown beyond this is freed when it is empty.
-const READ_KEPT: usize = 1 << 20;
-/// A connection is congested if data keeps arriving, but no urgent frame has for this long. That is
-/// twice the shortest interval between heartbeats, and less than half of the default election
-/// timeout.
-const CONGESTED_AFTER: Duration = Duration::from_millis(60);
 
 /// A connection that has completed its handshake.
 pub(crate) struct Link {
@@ -82,11 +74,12 @@ pub(crate) struct Link {
     /// Whether the connection is a [call](super::calls). The handshake of a call does not check
     /// `peer` against the list of nodes.
     pub(crate) is_call: bool,
-    /// The key of the datagrams from the dialer to the acceptor.
-    pub(crate) datagram_key: [u8; MAC_LEN],
+    /// The keys, which also encrypt the datagrams from the dialer to the acceptor.
+    pub(crate) session: Session,
     role: Role,
-    sealer: Sealer,
-    opener: Opener,
+    /// It is `None` if the connection has TLS, or is private.
+    encryptor: Option<Encryptor>,
+    reader: Reader,
 }
 
 impl Link {
@@ -109,17 +102,12 @@ impl Link {
         let hello = Hello::decode(&acceptor, Role::Acceptor)?;
         identity.check_acceptor(&hello, called, stream.has_tls())?;
 
-        let transcript = Transcript { dialer, acceptor };
-        let secret = if hello.is_protected { identity.secret() } else { None };
-        let proof = transcript.proof(secret, Role::Dialer);
-        write(&mut stream, &proof, "send a proof").await?;
-        let answer: [u8; ANSWER_LEN] = read(&mut stream, "read the answer to a proof").await?;
-        let (status, proof) = decode_answer(&answer)?;
-        status.check(identity.own)?;
-        transcript.verify(secret, Role::Acceptor, &proof)?;
+        let secret = identity.secret().filter(|_| hello.is_protected);
+        let credential = Credential::new(secret, stream.has_tls());
+        let keys = credential.initiate(&mut stream, &[dialer, acceptor].concat()).await?;
 
         let is_call = identity.cluster == NO_CLUSTER;
-        Ok(Link { is_call, stripe, ..Link::new(stream, secret, called, Role::Dialer, &transcript) })
+        Ok(Link { is_call, stripe, ..Link::new(stream, keys, called, Role::Dialer) })
     }
 
     /// Performs the acceptor's handshake. `caller` is set to the node that the dialer claims to be,
@@ -180,50 +168,25 @@ impl Link {
         // Fail only after the hello has been sent, so that the dialer can log why it was refused.
         let Hello { from: peer, stripe, is_protected, .. } = checked?;
 
-        let transcript = Transcript { dialer, acceptor };
-        let secret = if is_protected { identity.secret() } else { None };
-        let proof: [u8; PROOF_LEN] = read(&mut stream, "read a proof").await?;
-
-        // While the cluster secret is being replaced, this node accepts two secrets. The rest of
-        // the connection uses the one that the dialer has proved.
-        let is_proved =
-            |secret: &&Secret| transcript.verify(Some(secret), Role::Dialer, &proof).is_ok();
-        let secret = secret.map(|own| own.accepted().find(is_proved).unwrap_or(own));
-        let verified = transcript.verify(secret, Role::Dialer, &proof);
-        // Delay the answer, which limits the rate at which an attacker can guess the secret.
-        if matches!(verified, Err(Error::Secret)) {
+        let secret = identity.secret().filter(|_| is_protected);
+        let credential = Credential::new(secret, stream.has_tls());
+        let prologue = [dialer, acceptor].concat();
+        let Some(keys) = credential.respond(&mut stream, &prologue).await? else {
+            // Delay the answer, which limits the rate at which an attacker can guess the secret.
             tokio::time::sleep(identity.security.logins.fail("peer", remote.ip())).await;
-        }
-
-        let answer = match &verified {
-            Ok(()) => {
-                encode_answer(HelloStatus::Accepted, &transcript.proof(secret, Role::Acceptor))
-            }
-            Err(error) => encode_answer(HelloStatus::of(error), &[0; PROOF_LEN]),
+            let refusal = encode_answer(HelloStatus::Secret, &[0; MESSAGE_LEN]);
+            write(&mut stream, &refusal, "answer a proof").await?;
+            return Err(credential.mismatch());
         };
-        write(&mut stream, &answer, "answer a proof").await?;
-        verified?;
-        Ok(Link { is_call, stripe, ..Link::new(stream, secret, peer, Role::Acceptor, &transcript) })
+        Ok(Link { is_call, stripe, ..Link::new(stream, keys, peer, Role::Acceptor) })
     }
 
-    fn new(
-        stream: Stream,
-        secret: Option<&Secret>,
-        peer: NodeId,
-        role: Role,
-        transcript: &Transcript,
-    ) -> Link {
-        let other = match role {
-            Role::Dialer => Role::Acceptor,
-            Role::Acceptor => Role::Dialer,
-        };
-        let datagram_key = transcript.datagram_key(secret);
-        // TLS authenticates the data itself.
-        let secret = if stream.has_tls() { None } else { secret };
-        let sealer = Sealer::new(transcript.key(secret, role));
-        let opener = Opener::new(transcript.key(secret, other));
+    fn new(stream: Stream, keys: Keys, peer: NodeId, role: Role) -> Link {
+        let Keys { session, has_records } = keys;
+        let encryptor = has_records.then(|| Encryptor::new(session.clone()));
+        let reader = Reader::new(has_records.then(|| Decryptor::new(session.clone())));
         let stripe = Stripe::ONLY;
-        Link { stream, peer, stripe, is_call: false, datagram_key, role, sealer, opener }
+        Link { stream, peer, stripe, is_call: false, session, role, encryptor, reader }
     }
 
     /// Makes the calling thread's runtime wait for this connection, instead of the one that has
@@ -237,33 +200,17 @@ impl Link {
 
     /// Sends the request or the response of a call.
     pub(crate) async fn send_message(&mut self, message: Vec<u8>) -> Result<()> {
-        let frame = Frame::new(FrameKind::Control, message);
-        let bytes = self.sealer.seal(&frame, &frame.body).around(&frame.body);
+        let mut bytes = Vec::new();
+        Frame::new(FrameKind::Control, message).encode(&mut bytes);
+        if let Some(encryptor) = &mut self.encryptor {
+            encryptor.encrypt(&std::mem::take(&mut bytes), &mut bytes);
+        }
         write(&mut self.stream, &bytes, "send a call").await
     }
 
     /// Waits for the request or the response of a call.
     pub(crate) async fn receive_message(&mut self, within: Duration) -> Result<Vec<u8>> {
-        let operation = "read the other side of a call";
-        let began = Instant::now();
-        let mut buffer = Vec::new();
-        loop {
-            if let Some(opened) = self.opener.open(&buffer)? {
-                let Some(Frame { kind: FrameKind::Control, body, .. }) = opened.frame else {
-                    break;
-                };
-                return Ok(body);
-            }
-            if buffer.len() > 2 * CONTROL_LEN_MAX {
-                break;
-            }
-
-            let left = within.saturating_sub(began.elapsed());
-            if in_time(left, operation, self.stream.read_buf(&mut buffer)).await? == 0 {
-                return Err(Error::Closed { operation });
-            }
-        }
-        Err(Error::Frame { number: 0, reason: "a call consists of one control frame" })
+        self.reader.receive_message(&mut self.stream, within).await
     }
 
     /// Sends the queued frames until the connection ends.
@@ -299,78 +246,11 @@ impl Link {
     ) -> Error {
         let (reader, writer) = tokio::io::split(self.stream);
         let ended = tokio::select! {
-            ended = receive(reader, self.opener, take, on_congestion) => ended,
-            ended = Writer::new(writer, self.sealer).run(outgoing) => ended,
+            ended = self.reader.run(reader, take, on_congestion) => ended,
+            ended = Writer::new(writer, self.encryptor).run(outgoing) => ended,
         };
         let Err(error) = ended;
         error
-    }
-}
-
-/// Decodes frames as they arrive and passes them to `take`.
-async fn receive(
-    mut reader: impl AsyncRead + Unpin,
-    mut opener: Opener,
-    mut take: impl FnMut(u64, Frame) -> Result<()>,
-    on_congestion: impl Fn(),
-) -> Result<Infallible> {
-    let mut bundler = Bundler::default();
-    let mut buffer = Vec::new();
-    let mut number = 0;
-    let mut missed = 0;
-    let mut congested_at = Instant::now() + CONGESTED_AFTER;
-
-    loop {
-        // The buffer doubles, so it is at most twice as large as the data received.
-        buffer.reserve(READ_LEN);
-        match timeout(KEEPALIVE_INTERVAL, reader.read_buf(&mut buffer)).await {
-            Err(_) if missed + 1 < MISSED_KEEPALIVES_MAX => {
-                missed += 1;
-                continue;
-            }
-            Err(_) => return Err(Error::Idle),
-            Ok(Err(source)) => return Err(io_error("receive frames")(source)),
-            Ok(Ok(0)) => return Err(Error::Closed { operation: "receive frames" }),
-            Ok(Ok(_)) => missed = 0,
-        }
-
-        let mut at = 0;
-        while let Some(opened) = opener.open(&buffer[at..])? {
-            at += opened.len;
-            if opened.frame.as_ref().is_some_and(|frame| frame.kind.is_urgent()) {
-                congested_at = Instant::now() + CONGESTED_AFTER;
-            }
-
-            match opened.frame {
-                Some(Frame { kind: FrameKind::Routine, body, .. }) => {
-                    let malformed = Error::Frame { number, reason: "its bundle is malformed" };
-                    for frame in bundler.unpack(&body).ok_or(malformed)? {
-                        take(number, frame)?;
-                    }
-                }
-                Some(frame) => take(number, frame)?,
-                None => {}
-            }
-            number += 1;
-        }
-        buffer.drain(..at);
-
-        // A heartbeat cannot overtake the bytes that are already in the sender's socket buffer. If
-        // a frame is still arriving, report congestion, so that the replicas do not mistake the
-        // late heartbeats for a dead peer.
-        let is_within_frame = !buffer.is_empty() || opener.has_pieces();
-        if is_within_frame && Instant::now() >= congested_at {
-            congested_at = Instant::now() + CONGESTED_AFTER;
-            on_congestion();
-        }
-
-        // After a large read, let the other connections on this thread run.
-        if at >= READ_LEN {
-            tokio::task::yield_now().await;
-        }
-        if buffer.is_empty() && buffer.capacity() > READ_KEPT {
-            buffer = Vec::new();
-        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Authenticated connections between the nodes of a cluster.
+//! Authenticated and encrypted connections between the nodes of a cluster.
 //!
 //! | term | meaning |
 //! |---|---|
@@ -14,6 +14,7 @@
 pub(crate) mod calls;
 mod datagrams;
 pub mod link;
+mod noise;
 pub mod peers;
 pub mod secret;
 mod stage;

@@ -105,7 +105,7 @@ impl Security {
     }
 
     /// Whether a node may use this `HOST:PORT`. Without a credential, it talks only to its own
-    /// machine.
+    /// machine, and there only to programs of the same user.
     pub(crate) fn allows(&self, address: &str) -> bool {
         let node = NodeEntry { peer_address: address.to_owned(), ..NodeEntry::default() };
         self.is_authenticated() || node.info(NO_NODE).is_loopback()
@@ -487,7 +487,7 @@ async fn keep_connected(
                 outgoing.open();
                 tracing::info!(peer = %node.id, %stripe, address = node.peer_address, "linked");
                 if stripe.is_first() {
-                    shared.datagrams.start_sending(node.id, address, &link.datagram_key);
+                    shared.datagrams.start_sending(node.id, address, link.session.clone());
                     (shared.inbox)(node.id, PeerEvent::Connected);
                     shared.reached.notify_waiters();
                 }

@@ -1,8 +1,7 @@
-//! The shared secret that authenticates the nodes of a cluster.
+//! The shared secret that authenticates the nodes of a cluster and encrypts their traffic.
 //!
-//! A node proves that it knows the secret with an HMAC-SHA256 over the handshake, so the secret is
-//! never sent. Anyone who has it can impersonate a node and change the log, which is why its file
-//! must be private.
+//! It provides the pre-shared key of the Noise handshake, and is never sent. Anyone who has it can
+//! impersonate a node and change the log, which is why its file must be private.
 
 #![allow(clippy::disallowed_methods, reason = "it reads the files of the operator")]
 
@@ -14,13 +13,14 @@ use std::path::{Path, PathBuf};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
+use super::noise::PresharedKey;
 use crate::platform::disk::private::{Exposure, exposure};
 
 /// The minimum length in bytes. A shorter secret could be guessed from a recorded handshake.
 pub const SECRET_LEN_MIN: usize = 16;
 /// The maximum length in bytes, which catches a wrong file named by mistake.
 pub const SECRET_LEN_MAX: usize = 1024;
-/// The length of an HMAC and of a derived key, in bytes.
+/// The length of an HMAC, in bytes.
 pub const MAC_LEN: usize = 32;
 
 /// The secret of a cluster.
@@ -147,6 +147,11 @@ impl Secret {
         [self].into_iter().chain(self.alternative.as_deref())
     }
 
+    /// Derives the key of the Noise handshake.
+    pub(super) fn preshared_key(&self) -> PresharedKey {
+        self.mac().chain_update(b"strandline noise key").finalize().into_bytes().into()
+    }
+
     /// Returns the HMAC-SHA256 of a message that is exchanged outside a peer link. The first part
     /// should name its purpose.
     pub fn sign(&self, parts: &[&[u8]]) -> [u8; MAC_LEN] {
@@ -158,8 +163,8 @@ impl Secret {
         self.accepted().any(|secret| secret.mac_of(parts).verify_slice(tag).is_ok())
     }
 
-    /// Starts the HMAC of a signed message. Its prefix differs from that of every input in a link's
-    /// handshake, so a signature can never serve as a proof or a key there.
+    /// Starts the HMAC of a signed message. Its prefix differs from the input of the pre-shared key,
+    /// so a signature never reveals that key.
     fn mac_of(&self, parts: &[&[u8]]) -> Hmac<Sha256> {
         parts.iter().fold(self.mac().chain_update(b"signed message"), |mac, part| {
             mac.chain_update((part.len() as u64).to_le_bytes()).chain_update(part)
@@ -167,13 +172,13 @@ impl Secret {
     }
 
     /// Starts an HMAC with the secret as its key.
-    pub(super) fn mac(&self) -> Hmac<Sha256> {
+    fn mac(&self) -> Hmac<Sha256> {
         mac(&self.bytes)
     }
 }
 
 /// Starts an HMAC with this key.
-pub(super) fn mac(key: &[u8]) -> Hmac<Sha256> {
+fn mac(key: &[u8]) -> Hmac<Sha256> {
     Hmac::new_from_slice(key).expect("HMAC takes keys of every length")
 }
 

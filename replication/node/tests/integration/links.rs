@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, Barrier, Once};
 
-use proxy::{Proxy, Tampering};
+use proxy::{Proxy, Tampering, VICTIM_LEN};
 use strandline_node::platform::thread::JoinHandle;
 use strandline_node::transport::peers::{PeerEvent, QUEUE_BYTES_MAX};
 use strandline_node::transport::{
@@ -202,12 +202,32 @@ fn a_node_with_another_secret_cannot_connect() {
     assert!([three, one, two].into_iter().all(|node| node.stop().is_empty()));
 }
 
+#[test]
+fn no_frame_passes_a_relay_in_clear() {
+    for security in [Security::default(), with_secret(SECRET)] {
+        let proxy = Proxy::default();
+        let places = places_behind(|at, port| if at == 1 { proxy.start(port) } else { port });
+        let [one, two] = places.map(|place| place.start_with(security.clone(), |_| ()).unwrap());
+
+        // These are written by the sender, by the link's task, and in pieces.
+        for count in [1, 10_000, 50_000] {
+            one.assert_delivers(&two, &"confidential".repeat(count));
+        }
+        let seen = std::mem::take(&mut *proxy.seen.lock().unwrap());
+        assert!(seen.len() > 60_000 * "confidential".len());
+        assert!(!String::from_utf8_lossy(&seen).contains("confidential"));
+        one.stop();
+        two.stop();
+    }
+}
+
 /// A proxy tampers with one frame among others. No frame may arrive changed or out of order, and
 /// the next connection must work.
 #[test]
 fn tampered_frames_are_not_delivered() {
     use Tampering::{Alter, Cut, Drop, Relabel, Repeat, Swap};
 
+    let victim = message(&"v".repeat(VICTIM_LEN));
     for tampering in [Alter, Relabel, Repeat, Drop, Swap, Cut] {
         let proxy = Proxy::default();
         let places = places_behind(|at, port| if at == 1 { proxy.start(port) } else { port });
@@ -215,7 +235,7 @@ fn tampered_frames_are_not_delivered() {
         one.assert_delivers(&two, "before");
 
         *proxy.tampering.lock().unwrap() = Some(tampering);
-        one.send(TWO, &message("victim"));
+        one.send(TWO, &victim);
         wait_until(|| {
             // Send until a frame arrives over a new connection.
             one.peers.send(TWO, message("behind"));
@@ -227,7 +247,7 @@ fn tampered_frames_are_not_delivered() {
         loop {
             match two.next().1 {
                 frame if frame == message("after") => break,
-                frame if frame == message("victim") => victims += 1,
+                frame if frame == victim => victims += 1,
                 frame => assert_eq!(frame, message("behind"), "{tampering:?}"),
             }
         }

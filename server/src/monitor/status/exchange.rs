@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn the_golden_messages_are_read_and_written() {
-        let golden = include_str!("../../../testdata/format/v17/status-service.txt");
+        let golden = include_str!("../../../testdata/format/v18/status-service.txt");
         assert_json::<NodeReport>(golden, "report-reply");
         assert_json::<Vec<Sample>>(golden, "history-reply");
         assert_json::<Vec<Record>>(golden, "events-reply");

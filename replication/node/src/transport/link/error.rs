@@ -49,9 +49,10 @@ pub enum Error {
     },
     /// The peer speaks another version of the protocol.
     #[error(
-        "the peer uses protocol version {found} and this node uses {}; run the same release on \
-         both",
-        super::VERSION
+        "the peer uses protocol version {found} and this node uses {}; restart {} with the newer \
+         release",
+        super::VERSION,
+        if *found < super::VERSION { "the peer" } else { "this node" }
     )]
     Version {
         /// Its version.
@@ -101,6 +102,18 @@ pub enum Error {
     /// The nodes have different secrets.
     #[error("the peer has a different cluster secret; give both nodes the same one")]
     Secret,
+    /// Neither node has a credential, and they do not share a user's key.
+    #[error(
+        "the peer runs as another user, or sees another /tmp; run both nodes as one user, or give \
+         both the same cluster secret"
+    )]
+    OtherUser,
+    /// This node has no credential, and cannot read or create its user's key.
+    #[error(
+        "cannot use the key that the nodes of this user share: {0}; correct that, or give all \
+         nodes the same cluster secret"
+    )]
+    UserKey(#[source] io::Error),
     /// The dialer's certificate was not issued for a node.
     #[error(
         "the caller's certificate lacks the name node.strandline, which every node's must have"
@@ -140,13 +153,13 @@ pub enum Error {
         /// The reason why it is invalid.
         reason: &'static str,
     },
-    /// A frame's tag is wrong: the frame was changed or repeated, or an earlier one is missing.
+    /// A record cannot be decrypted: it was changed or repeated, or an earlier one is missing.
     #[error(
-        "frame {number} has a wrong tag: something between the nodes changes, repeats or \
+        "record {number} has a wrong tag: something between the nodes changes, repeats or \
          drops bytes"
     )]
     Altered {
-        /// The frame's number on this connection.
+        /// The record's number on this connection.
         number: u64,
     },
 }

@@ -2,29 +2,18 @@
 //!
 //! ```text
 //! 0        4      5          8
-//! +--------+------+----------+------+-----+
-//! | length | kind | reserved | body | tag |      the tag only if there is a secret
-//! +--------+------+----------+------+-----+
+//! +--------+------+----------+------+
+//! | length | kind | reserved | body |
+//! +--------+------+----------+------+
 //! ```
 //!
 //! A long body is sent in pieces, so that urgent frames such as heartbeats can be sent in between.
 //! The receiver prepends the pieces to the next frame that is not urgent.
-//!
-//! The tag covers the frame's number, header and body, under a key that is specific to the
-//! connection and direction. A changed, dropped, repeated or foreign frame therefore ends the
-//! connection.
-
-use hmac::{Hmac, Mac};
-use sha2::Sha256;
 
 use super::error::{Error, Result};
-use crate::transport::secret;
 
 /// The length of a frame header.
 pub(crate) const HEADER_LEN: usize = RESERVED + 3;
-/// The length of a tag, which is half an HMAC. Forging one takes about 2^127 attempts, and each
-/// failure ends the connection.
-pub(crate) const TAG_LEN: usize = 16;
 /// The longest body. The longest Raft message has 160 MiB plus its header.
 pub const BODY_LEN_MAX: usize = 161 << 20;
 /// The longest urgent frame.
@@ -155,86 +144,48 @@ impl Frame {
     pub(crate) fn is_sendable(&self) -> bool {
         self.len() <= self.kind.len_max()
     }
+
+    /// Returns the header for `rest`, the part of the body that has not been sent in pieces.
+    pub(super) fn header(&self, rest: &[u8]) -> [u8; HEADER_LEN] {
+        assert!(self.is_sendable(), "the queue rejects frames that are too long");
+        header(self.kind as u8, rest.len())
+    }
+
+    /// Appends the whole frame to `out`.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        assert!(self.leading.is_empty(), "a frame of several buffers is too long to copy");
+        out.extend_from_slice(&self.header(&self.body));
+        out.extend_from_slice(&self.body);
+    }
 }
 
 fn total_len(buffers: &[Vec<u8>]) -> usize {
     buffers.iter().map(Vec::len).sum()
 }
 
-/// Encodes the frames of one direction of a connection. To *seal* a frame is to compute its header
-/// and its authentication tag.
-pub(crate) struct Sealer {
-    /// A keyed HMAC without input, or `None` without a secret.
-    mac: Option<Hmac<Sha256>>,
-    /// The number of the next frame.
-    number: u64,
+/// Returns the header of a piece of the next frame's body.
+pub(super) fn piece_header(piece: &[u8]) -> [u8; HEADER_LEN] {
+    header(PIECE, piece.len())
 }
 
-/// The header and tag that enclose a body.
-pub(crate) struct Sealed {
-    pub(crate) header: [u8; HEADER_LEN],
-    /// `None` without a secret.
-    tag: Option<[u8; TAG_LEN]>,
+/// Returns a keepalive frame.
+pub(super) fn keepalive() -> [u8; HEADER_LEN] {
+    header(KEEPALIVE, 0)
 }
 
-impl Sealed {
-    pub(crate) fn tag(&self) -> &[u8] {
-        self.tag.as_slice().as_flattened()
-    }
-
-    /// Returns the header, `body` and the tag in one buffer.
-    pub(crate) fn around(&self, body: &[u8]) -> Vec<u8> {
-        [&self.header, body, self.tag()].concat()
-    }
-}
-
-impl Sealer {
-    /// Creates an encoder with the key of its direction.
-    pub(crate) fn new(key: Option<[u8; secret::MAC_LEN]>) -> Sealer {
-        Sealer { mac: key.map(|key| secret::mac(&key)), number: 0 }
-    }
-
-    /// Seals the next frame. `rest` is the part of its body that has not been sent in pieces. A
-    /// sealed frame must be sent, or all later tags are wrong.
-    pub(crate) fn seal(&mut self, frame: &Frame, rest: &[u8]) -> Sealed {
-        assert!(frame.is_sendable(), "the queue rejects frames that are too long");
-        self.seal_body(frame.kind as u8, rest)
-    }
-
-    /// Seals a piece of the next frame's body.
-    pub(crate) fn seal_piece(&mut self, piece: &[u8]) -> Sealed {
-        self.seal_body(PIECE, piece)
-    }
-
-    /// Returns a keepalive frame.
-    pub(crate) fn keepalive(&mut self) -> Vec<u8> {
-        self.seal_body(KEEPALIVE, &[]).around(&[])
-    }
-
-    fn seal_body(&mut self, kind: u8, body: &[u8]) -> Sealed {
-        let mut header = [0; HEADER_LEN];
-        let len = u32::try_from(body.len()).expect("the limit fits 32 bits");
-        header[..KIND].copy_from_slice(&len.to_le_bytes());
-        header[KIND] = kind;
-
-        let mac = self.next_mac(&header, body).map(|mac| mac.finalize().into_bytes());
-        Sealed { header, tag: mac.map(|mac| std::array::from_fn(|at| mac[at])) }
-    }
-
-    /// Returns the HMAC of the next frame.
-    fn next_mac(&mut self, header: &[u8], body: &[u8]) -> Option<Hmac<Sha256>> {
-        let number = self.number;
-        // This cannot overflow in practice.
-        self.number += 1;
-        let mac = self.mac.clone()?;
-        Some(mac.chain_update(number.to_le_bytes()).chain_update(header).chain_update(body))
-    }
+fn header(kind: u8, body_len: usize) -> [u8; HEADER_LEN] {
+    let mut header = [0; HEADER_LEN];
+    let len = u32::try_from(body_len).expect("the limit fits 32 bits");
+    header[..KIND].copy_from_slice(&len.to_le_bytes());
+    header[KIND] = kind;
+    header
 }
 
 /// Decodes frames.
-pub(crate) struct Opener {
-    /// A copy of the peer's encoder, which computes the tag that each frame must have.
-    sender: Sealer,
+#[derive(Default)]
+pub(crate) struct Decoder {
+    /// The number of the next frame, for error messages.
+    number: u64,
     /// The pieces received for the next frame: some full buffers, and then `pieces`.
     leading: Vec<Vec<u8>>,
     pieces: Vec<u8>,
@@ -242,19 +193,14 @@ pub(crate) struct Opener {
 
 /// The result of decoding one frame.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Opened {
+pub(crate) struct Decoded {
     /// The number of bytes consumed.
     pub(crate) len: usize,
     /// `None` for a keepalive or a piece.
     pub(crate) frame: Option<Frame>,
 }
 
-impl Opener {
-    /// Creates a decoder with the key of its direction.
-    pub(crate) fn new(key: Option<[u8; secret::MAC_LEN]>) -> Opener {
-        Opener { sender: Sealer::new(key), leading: Vec::new(), pieces: Vec::new() }
-    }
-
+impl Decoder {
     /// Whether some pieces of a frame have arrived, but not its end.
     pub(crate) fn has_pieces(&self) -> bool {
         !self.pieces.is_empty()
@@ -264,14 +210,14 @@ impl Opener {
     ///
     /// # Errors
     ///
-    /// [`Error::Frame`] as soon as an invalid header has arrived, or [`Error::Altered`] for a wrong
-    /// tag. The connection must then be closed.
-    pub(crate) fn open(&mut self, bytes: &[u8]) -> Result<Option<Opened>> {
+    /// [`Error::Frame`] as soon as an invalid header has arrived. The connection must then be
+    /// closed.
+    pub(crate) fn decode(&mut self, bytes: &[u8]) -> Result<Option<Decoded>> {
         let Some(header) = bytes.first_chunk::<HEADER_LEN>() else {
             return Ok(None);
         };
 
-        let number = self.sender.number;
+        let number = self.number;
         let refused = |reason| Err(Error::Frame { number, reason });
         let kind = FrameKind::decode(header[KIND]);
         let (len_max, follows_pieces) = match (kind, header[KIND]) {
@@ -292,15 +238,11 @@ impl Opener {
             return refused("it is too long");
         }
 
-        let tag_len = if self.sender.mac.is_some() { TAG_LEN } else { 0 };
-        let len = HEADER_LEN + body_len + tag_len;
-        let Some(whole) = bytes.get(..len) else {
+        let len = HEADER_LEN + body_len;
+        let Some(body) = bytes.get(HEADER_LEN..len) else {
             return Ok(None);
         };
-        let (body, tag) = whole[HEADER_LEN..].split_at(body_len);
-        if let Some(mac) = self.sender.next_mac(header, body) {
-            mac.verify_truncated_left(tag).map_err(|_| Error::Altered { number })?;
-        }
+        self.number += 1;
 
         let Some(kind) = kind else {
             // This is a piece, or a keepalive, whose empty body adds nothing to the pieces.
@@ -309,16 +251,16 @@ impl Opener {
                 self.leading.push(std::mem::replace(&mut self.pieces, next));
             }
             self.pieces.extend_from_slice(body);
-            return Ok(Some(Opened { len, frame: None }));
+            return Ok(Some(Decoded { len, frame: None }));
         };
         if !follows_pieces {
-            return Ok(Some(Opened { len, frame: Some(Frame::new(kind, body)) }));
+            return Ok(Some(Decoded { len, frame: Some(Frame::new(kind, body)) }));
         }
 
         let mut end = std::mem::take(&mut self.pieces);
         end.extend_from_slice(body);
         let frame = Frame::of_buffers(kind, std::mem::take(&mut self.leading), end);
-        Ok(Some(Opened { len, frame: Some(frame) }))
+        Ok(Some(Decoded { len, frame: Some(frame) }))
     }
 }
 
@@ -327,96 +269,64 @@ mod tests {
     use super::FrameKind::{Control, Data, Reply, Request, Response, Urgent};
     use super::*;
 
-    const KEYS: [Option<[u8; 32]>; 2] = [None, Some([7; 32])];
+    fn bytes_of(frame: &Frame) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        frame.encode(&mut bytes);
+        bytes
+    }
 
-    fn bytes_of(sealer: &mut Sealer, frame: &Frame) -> Vec<u8> {
-        sealer.seal(frame, &frame.body).around(&frame.body)
+    fn piece(body: &[u8]) -> Vec<u8> {
+        [&piece_header(body), body].concat()
     }
 
     #[test]
     fn frames_round_trip_however_the_input_is_split() {
-        for key in KEYS {
-            let (mut sealer, mut opener) = (Sealer::new(key), Opener::new(key));
-            let kinds = [Data, Data, Reply, Urgent, Control, Request, Response];
-            for (kind, len) in kinds.into_iter().zip([3, 0, 1000, 4, 3, 8, 6]) {
-                let frame = Frame::new(kind, vec![7; len]);
-                let mut bytes = bytes_of(&mut sealer, &frame);
-                for len in 0..bytes.len() {
-                    assert_eq!(opener.open(&bytes[..len]).unwrap(), None);
-                }
-                let len = bytes.len();
-                bytes.extend_from_slice(b"the next");
-                assert_eq!(opener.open(&bytes).unwrap(), Some(Opened { len, frame: Some(frame) }));
-
-                let keepalive = sealer.keepalive();
-                let opened = opener.open(&keepalive).unwrap();
-                assert_eq!(opened, Some(Opened { len: keepalive.len(), frame: None }));
+        let mut decoder = Decoder::default();
+        let kinds = [Data, Data, Reply, Urgent, Control, Request, Response];
+        for (kind, len) in kinds.into_iter().zip([3, 0, 1000, 4, 3, 8, 6]) {
+            let frame = Frame::new(kind, vec![7; len]);
+            let mut bytes = bytes_of(&frame);
+            for len in 0..bytes.len() {
+                assert_eq!(decoder.decode(&bytes[..len]).unwrap(), None);
             }
+            let len = bytes.len();
+            bytes.extend_from_slice(b"the next");
+            assert_eq!(decoder.decode(&bytes).unwrap(), Some(Decoded { len, frame: Some(frame) }));
+
+            let decoded = decoder.decode(&keepalive()).unwrap();
+            assert_eq!(decoded, Some(Decoded { len: HEADER_LEN, frame: None }));
         }
     }
 
     /// A value of many megabytes used to delay heartbeats and cause elections.
     #[test]
     fn urgent_frames_arrive_between_the_pieces_of_a_long_body() {
-        for key in KEYS {
-            let (mut sealer, mut opener) = (Sealer::new(key), Opener::new(key));
-            let long = Frame::new(Data, "onetwothree");
-            let word = Frame::new(Urgent, "I lead");
-            let bytes = [
-                sealer.seal_piece(b"one").around(b"one"),
-                bytes_of(&mut sealer, &word),
-                sealer.seal_piece(b"two").around(b"two"),
-                sealer.seal(&long, b"three").around(b"three"),
-                bytes_of(&mut sealer, &long),
-            ];
-            let frames = bytes.map(|bytes| opener.open(&bytes).unwrap().unwrap().frame);
-            assert_eq!(frames, [None, Some(word), None, Some(long.clone()), Some(long)]);
-        }
+        let mut decoder = Decoder::default();
+        let long = Frame::new(Data, "onetwothree");
+        let word = Frame::new(Urgent, "I lead");
+        let bytes = [
+            piece(b"one"),
+            bytes_of(&word),
+            piece(b"two"),
+            [&long.header(b"three")[..], b"three"].concat(),
+            bytes_of(&long),
+        ];
+        let frames = bytes.map(|bytes| decoder.decode(&bytes).unwrap().unwrap().frame);
+        assert_eq!(frames, [None, Some(word), None, Some(long.clone()), Some(long)]);
     }
 
     #[test]
     fn a_long_body_arrives_in_bounded_buffers() {
-        let mut sealer = Sealer::new(None);
-        let mut opener = Opener::new(None);
+        let mut decoder = Decoder::default();
         let whole: Vec<u8> = (0..2 * BUFFER_LEN + PIECE_LEN).map(|at| (at >> 16) as u8).collect();
-        for piece in whole.chunks(PIECE_LEN) {
-            opener.open(&sealer.seal_piece(piece).around(piece)).unwrap();
+        for body in whole.chunks(PIECE_LEN) {
+            decoder.decode(&piece(body)).unwrap();
         }
 
-        let end = bytes_of(&mut sealer, &Frame::new(Data, ""));
-        let frame = opener.open(&end).unwrap().unwrap().frame.unwrap();
+        let end = bytes_of(&Frame::new(Data, ""));
+        let frame = decoder.decode(&end).unwrap().unwrap().frame.unwrap();
         assert_eq!(Vec::from_iter(frame.leading().iter().map(Vec::len)), [BUFFER_LEN; 2]);
         assert!(frame.into_contiguous() == Frame::new(Data, whole));
-    }
-
-    #[test]
-    fn every_flipped_bit_is_found() {
-        let frame = Frame::new(Data, "some entries");
-        let valid = bytes_of(&mut Sealer::new(KEYS[1]), &frame);
-        for at in 0..8 * valid.len() {
-            let mut bytes = valid.clone();
-            bytes[at / 8] ^= 1 << (at % 8);
-            // A corrupted length may need bytes beyond the frame.
-            bytes.resize(valid.len() + BODY_LEN_MAX.min(1 << 16), 0);
-            match Opener::new(KEYS[1]).open(&bytes) {
-                Err(Error::Altered { number: 0 } | Error::Frame { number: 0, .. }) | Ok(None) => {}
-                other => panic!("bit {at}: {other:?}"),
-            }
-        }
-    }
-
-    #[test]
-    fn a_frame_is_valid_only_at_its_position_and_with_its_key() {
-        let mut sealer = Sealer::new(KEYS[1]);
-        let first = bytes_of(&mut sealer, &Frame::new(Data, "same"));
-        let second = bytes_of(&mut sealer, &Frame::new(Data, "same"));
-        let mut opener = Opener::new(KEYS[1]);
-        assert!(opener.open(&first).unwrap().is_some());
-        assert!(matches!(opener.open(&first), Err(Error::Altered { number: 1 })), "repeated");
-        let mut opener = Opener::new(KEYS[1]);
-        assert!(matches!(opener.open(&second), Err(Error::Altered { number: 0 })), "left out");
-        let mut opener = Opener::new(Some([8; 32]));
-        assert!(matches!(opener.open(&first), Err(Error::Altered { number: 0 })), "another key");
     }
 
     #[test]
@@ -434,10 +344,10 @@ mod tests {
             ([1, 0, 16, 10, Reply as u8, 0, 0, 0], "too long"),
             ([1, 0, 0, 0, KEEPALIVE, 0, 0, 0], "too long"),
         ] {
-            let error = Opener::new(None).open(&header).unwrap_err().to_string();
+            let error = Decoder::default().decode(&header).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
         // A data frame of exactly `BODY_LEN_MAX` is valid, so the decoder waits for its body.
-        assert_eq!(Opener::new(None).open(&[0, 0, 16, 10, 1, 0, 0, 0]).unwrap(), None);
+        assert_eq!(Decoder::default().decode(&[0, 0, 16, 10, 1, 0, 0, 0]).unwrap(), None);
     }
 }

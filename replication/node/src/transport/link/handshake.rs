@@ -4,21 +4,19 @@
 //!   dialer                                   acceptor
 //!     | hello: from, to, nonce ---------------> |
 //!     | <------------ hello: from, status, nonce|
-//!     | proof: HMAC over both hellos ---------> |
-//!     | <--- answer: status, HMAC over both     |
+//!     | first message of Noise ---------------> |
+//!     | <------ answer: status, second message  |
 //! ```
 //!
-//! The dialer proves itself first, so an unknown caller receives nothing that depends on the
-//! secret. Each proof covers both nonces, which prevents replay, and the sender's role, which
-//! prevents reflection. The frame keys are derived from the same bytes, so they differ for each
-//! connection and direction.
+//! The hellos are not encrypted, so that nodes with different releases or settings can log why they
+//! do not connect. Both are the prologue of the [Noise handshake](crate::transport::noise), which
+//! therefore fails if one was changed, and cannot be replayed because of their nonces.
 //!
 //! This module does no I/O. `Link::dial` and `Link::accept` exchange the messages at the start of
 //! every peer connection. The *acceptor* here is the end that has accepted the connection.
 
 use std::sync::{Arc, Mutex};
 
-use hmac::{Hmac, Mac};
 use sha2::{Digest, Sha256};
 use strandline_replication::cluster::NodeEntry;
 use strandline_replication::group::{ClusterId, NodeId, NodeList};
@@ -26,20 +24,19 @@ use strandline_replication::group::{ClusterId, NodeId, NodeList};
 use super::error::{Error, Result};
 use crate::sync::lock;
 use crate::transport::NO_NODE;
-use crate::transport::secret::{self, MAC_LEN, Secret};
+use crate::transport::noise::MESSAGE_LEN;
+use crate::transport::secret::Secret;
 use crate::transport::{Security, Stripe, TlsStage};
 
 /// The newest version of the handshake, the frames and the group messages.
-pub(crate) const VERSION: u16 = 17;
+pub(crate) const VERSION: u16 = 18;
 /// The number of versions before [`VERSION`] that this release also speaks. Two nodes connect if they
 /// share a version, which lets a cluster run two releases during a rolling upgrade.
 const OLDER_VERSIONS: u8 = 0;
 /// The length of a hello.
 pub(crate) const HELLO_LEN: usize = NONCE + NONCE_LEN;
-/// The length of the acceptor's answer to a proof.
-pub(crate) const ANSWER_LEN: usize = ANSWER_PROOF + MAC_LEN;
-/// The length of a proof.
-pub(crate) const PROOF_LEN: usize = MAC_LEN;
+/// The length of the acceptor's answer: a status, and its message of the Noise handshake.
+pub(crate) const ANSWER_LEN: usize = 1 + MESSAGE_LEN;
 /// The length of a nonce, which makes a collision practically impossible.
 pub(crate) const NONCE_LEN: usize = 32;
 /// The length of the digest of a cluster's name. It detects mistakes, and the credential stops
@@ -62,10 +59,6 @@ const CLUSTER: usize = NAME + NAME_LEN;
 const FROM: usize = CLUSTER + 8;
 const TO: usize = FROM + 8;
 const NONCE: usize = TO + 8;
-
-const ANSWER_STATUS: usize = 0;
-const ANSWER_RESERVED: usize = ANSWER_STATUS + 1;
-const ANSWER_PROOF: usize = ANSWER_RESERVED + 7;
 
 /// This node's identity and credentials, and what it needs to check a peer's.
 pub(crate) struct Identity {
@@ -110,7 +103,6 @@ impl HelloStatus {
             Error::Cluster { .. } => HelloStatus::Cluster,
             Error::Node { .. } => HelloStatus::Node,
             Error::Protection { .. } => HelloStatus::Protection,
-            Error::Secret => HelloStatus::Secret,
             Error::Certificate => HelloStatus::Certificate,
             Error::ClusterName { .. } => HelloStatus::ClusterName,
             Error::TlsStage { .. } => HelloStatus::TlsStage,
@@ -124,7 +116,6 @@ impl HelloStatus {
             HelloStatus::Accepted => Ok(()),
             HelloStatus::UnknownPeer => Err(Error::UnknownPeer { found: own }),
             HelloStatus::Protection => Err(Error::Protection { is_ours: false }),
-            HelloStatus::Secret => Err(Error::Secret),
             HelloStatus::Certificate => Err(Error::Certificate),
             _ => Err(Error::Hello { reason: "the peer rejects this node for no apparent reason" }),
         }
@@ -382,90 +373,21 @@ impl Identity {
     }
 }
 
-/// Both hellos as they were sent. The proofs and the keys are derived from them.
-#[derive(Clone, Debug)]
-pub(crate) struct Transcript {
-    pub(crate) dialer: [u8; HELLO_LEN],
-    pub(crate) acceptor: [u8; HELLO_LEN],
-}
-
-impl Transcript {
-    fn mac(&self, keyed: Hmac<Sha256>, label: &[u8; LABEL_LEN]) -> Hmac<Sha256> {
-        // All parts have fixed lengths, so the input is unambiguous.
-        keyed.chain_update(label).chain_update(self.dialer).chain_update(self.acceptor)
-    }
-
-    fn derive(&self, keyed: Hmac<Sha256>, label: &[u8; LABEL_LEN]) -> [u8; MAC_LEN] {
-        self.mac(keyed, label).finalize().into_bytes().into()
-    }
-
-    /// Computes the proof of the end with this role. It is all zeros without a secret.
-    pub(crate) fn proof(&self, secret: Option<&Secret>, role: Role) -> [u8; PROOF_LEN] {
-        secret.map_or([0; PROOF_LEN], |secret| self.derive(secret.mac(), proof_label(role)))
-    }
-
-    /// Verifies the proof of the end with this role, in constant time.
-    pub(crate) fn verify(
-        &self,
-        secret: Option<&Secret>,
-        role: Role,
-        proof: &[u8; PROOF_LEN],
-    ) -> Result<()> {
-        match secret {
-            Some(secret) => {
-                let expected = self.mac(secret.mac(), proof_label(role));
-                expected.verify_slice(proof).map_err(|_| Error::Secret)
-            }
-            None if *proof == [0; PROOF_LEN] => Ok(()),
-            None => Err(Error::Protection { is_ours: false }),
-        }
-    }
-
-    /// Derives the key for the datagrams that the dialer sends. Without a secret it depends only on
-    /// the nonces, which are confidential if the connection uses TLS.
-    pub(crate) fn datagram_key(&self, secret: Option<&Secret>) -> [u8; MAC_LEN] {
-        let keyed = secret.map_or_else(|| secret::mac(&[]), Secret::mac);
-        self.derive(keyed, b"link 1 datagram key     ")
-    }
-
-    /// Derives the key for the frames that the end with this role sends.
-    pub(crate) fn key(&self, secret: Option<&Secret>, role: Role) -> Option<[u8; MAC_LEN]> {
-        let label = match role {
-            Role::Dialer => b"link 1 dialer key       ",
-            Role::Acceptor => b"link 1 acceptor key     ",
-        };
-        Some(self.derive(secret?.mac(), label))
-    }
-}
-
-/// The length of the labels that separate the uses of the HMAC.
-const LABEL_LEN: usize = 24;
-
-fn proof_label(role: Role) -> &'static [u8; LABEL_LEN] {
-    match role {
-        Role::Dialer => b"link 1 dialer proves    ",
-        Role::Acceptor => b"link 1 acceptor proves  ",
-    }
-}
-
-/// Encodes the acceptor's answer to a proof.
-pub(crate) fn encode_answer(status: HelloStatus, proof: &[u8; PROOF_LEN]) -> [u8; ANSWER_LEN] {
-    let mut bytes = [0; ANSWER_LEN];
-    bytes[ANSWER_STATUS] = status as u8;
-    bytes[ANSWER_PROOF..].copy_from_slice(proof);
+/// Encodes the acceptor's answer to the first message of the Noise handshake.
+pub(crate) fn encode_answer(status: HelloStatus, message: &[u8; MESSAGE_LEN]) -> [u8; ANSWER_LEN] {
+    let mut bytes = [status as u8; ANSWER_LEN];
+    bytes[1..].copy_from_slice(message);
     bytes
 }
 
-/// Decodes the acceptor's answer to a proof.
+/// Decodes the acceptor's answer.
 ///
 /// # Errors
 ///
 /// [`Error::Hello`] if it is invalid.
-pub(crate) fn decode_answer(bytes: &[u8; ANSWER_LEN]) -> Result<(HelloStatus, [u8; PROOF_LEN])> {
-    if bytes[ANSWER_RESERVED..ANSWER_PROOF].iter().any(|byte| *byte != 0) {
-        return Err(Error::Hello { reason: "a reserved byte of the answer is not zero" });
-    }
-    Ok((HelloStatus::decode(bytes[ANSWER_STATUS])?, array_at(bytes, ANSWER_PROOF)))
+pub(crate) fn decode_answer(bytes: &[u8; ANSWER_LEN]) -> Result<(HelloStatus, [u8; MESSAGE_LEN])> {
+    let [status, message @ ..] = *bytes;
+    Ok((HelloStatus::decode(status)?, message))
 }
 
 fn number_at(bytes: &[u8], at: usize) -> u64 {

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 
 use strandline_replication::group::NodeList;
 
+use super::handshake::decode_answer;
+use super::keys::encode_addresses;
 use super::*;
 use crate::platform::net::Port;
-use crate::transport::Security;
+use crate::transport::noise::{Handshake, Nonce};
+use crate::transport::{Secret, Security};
 
 const SECRET: &[u8] = b"a secret of the golden file";
 
@@ -61,6 +64,17 @@ async fn accept_bytes(bytes: &[u8]) -> (Error, Vec<u8>) {
     (error, said)
 }
 
+fn preshared_key() -> [u8; 32] {
+    Secret::new(SECRET).unwrap().preshared_key()
+}
+
+/// Checks that the acceptor can decrypt the dialer's datagrams.
+fn assert_one_session(dialled: &Link, accepted: &Link) {
+    let mut sealed = Vec::new();
+    dialled.session.encrypt(Nonce::Datagram(1), b"", &mut sealed);
+    assert!(accepted.session.decrypt(Nonce::Datagram(1), &sealed, &mut Vec::new()));
+}
+
 /// Checks the errors of the dialer and the acceptor. One pattern stands for both.
 macro_rules! assert_refused {
     ($handshake:expr, $both:pat) => {
@@ -76,7 +90,66 @@ macro_rules! assert_refused {
 async fn both_ends_learn_the_peers_id() {
     for secret in [None, Some(SECRET)] {
         let ends = handshake(&identity(1, secret), 2, &identity(2, secret)).await;
-        assert_eq!(ends.map(|end| end.unwrap().peer), [NodeId(2), NodeId(1)]);
+        let [dialled, accepted] = ends.map(Result::unwrap);
+        assert_eq!([dialled.peer, accepted.peer], [NodeId(2), NodeId(1)]);
+        assert_one_session(&dialled, &accepted);
+    }
+}
+
+#[tokio::test]
+async fn a_node_of_the_last_unencrypted_protocol_is_told_apart() {
+    let old = Hello { version: 17, ..hello(1, Role::Dialer, [0; NONCE_LEN]) };
+    let (error, said) = accept_bytes(&old.encode()).await;
+    let expected = "protocol version 17 and this node uses 18; restart the peer with the newer";
+    assert!(!error.is_ordinary() && error.to_string().contains(expected), "{error}");
+
+    // The old node reads a hello of the same length, and logs its version.
+    let answer = Hello::decode(said.as_slice().try_into().unwrap(), Role::Acceptor).unwrap();
+    assert_eq!((answer.version, answer.status), (VERSION, HelloStatus::Version));
+}
+
+/// A program of another user differs only in the key that it has read.
+#[tokio::test]
+async fn without_a_secret_both_ends_need_the_key_of_their_user() {
+    let other_key = Secret::new(b"the key of another user").unwrap();
+    let [own, other] = [Credential::SameUser, Credential::Secret(&other_key)];
+    let two = identity(2, None);
+
+    let (dialled, accepted) = pair().await;
+    let dial = async {
+        let mut stream: Stream = Box::new(dialled);
+        let own = identity(1, None).hello(Role::Dialer, NodeId(2), HelloStatus::Accepted, [0; 32]);
+        stream.write_all(&own.encode()).await.unwrap();
+        let acceptor: [u8; HELLO_LEN] = read(&mut stream, "hello").await.unwrap();
+        other.initiate(&mut stream, &[own.encode(), acceptor].concat()).await
+    };
+    let mut caller = None;
+    let (dialled, accepted) = tokio::join!(dial, Link::accept(accepted, &two, &mut caller));
+    assert!(dialled.is_err() && matches!(accepted, Err(Error::OtherUser)));
+
+    let (dialled, accepted) = pair().await;
+    let [mut dialled, mut accepted]: [Stream; 2] = [Box::new(dialled), Box::new(accepted)];
+    let answer = async {
+        assert!(other.respond(&mut accepted, b"").await.unwrap().is_none());
+        accepted.write_all(&encode_answer(HelloStatus::Accepted, &[9; MESSAGE_LEN])).await.unwrap();
+    };
+    let (dialled, ()) = tokio::join!(own.initiate(&mut dialled, b""), answer);
+    assert!(matches!(dialled, Err(Error::OtherUser)));
+}
+
+#[tokio::test]
+async fn a_call_is_encrypted_unless_it_is_private_to_one_user() {
+    for secret in [None, Some(SECRET)] {
+        let ends = handshake(&identity(1, secret), 2, &identity(2, secret)).await;
+        let [mut dialled, mut accepted] = ends.map(Result::unwrap);
+        dialled.send_message(b"confidential".to_vec()).await.unwrap();
+        drop(dialled);
+
+        let mut seen = Vec::new();
+        accepted.stream.read_to_end(&mut seen).await.unwrap();
+        assert_eq!(String::from_utf8_lossy(&seen).contains("confidential"), secret.is_none());
+        let received = accepted.reader.receive_message(&seen[..], HANDSHAKE_MAX).await;
+        assert_eq!(received.unwrap(), b"confidential");
     }
 }
 
@@ -169,7 +242,7 @@ async fn a_silent_peer_times_out() {
 
     let ends = handshake(&identity(1, None), 2, &identity(2, None)).await;
     let [_silent, accepted] = ends.map(Result::unwrap);
-    let ended = receive(accepted.stream, Opener::new(None), |_, _| Ok(()), || {}).await;
+    let ended = accepted.reader.run(accepted.stream, |_, _| Ok(()), || {}).await;
     assert!(matches!(ended, Err(Error::Idle)), "{ended:?}");
 }
 
@@ -188,7 +261,7 @@ async fn a_reflected_handshake_is_rejected() {
         let dialer: [u8; HELLO_LEN] = read(&mut stream, "hello").await.unwrap();
         let nonce = Hello::decode(&dialer, Role::Dialer).unwrap().nonce;
         stream.write_all(&hello(2, Role::Acceptor, nonce).encode()).await.unwrap();
-        let proof: [u8; PROOF_LEN] = read(&mut stream, "proof").await.unwrap();
+        let proof: [u8; MESSAGE_LEN] = read(&mut stream, "proof").await.unwrap();
         stream.write_all(&encode_answer(HelloStatus::Accepted, &proof)).await.unwrap();
     };
     let error = dial_to(mirror_of_proof).await.0.err().unwrap();
@@ -197,16 +270,14 @@ async fn a_reflected_handshake_is_rejected() {
 
 #[tokio::test]
 async fn a_replayed_handshake_is_rejected() {
-    let secret = Secret::new(SECRET).unwrap();
     let record = async |mut stream: Stream| {
         let dialer: [u8; HELLO_LEN] = read(&mut stream, "hello").await.unwrap();
         let acceptor = hello(2, Role::Acceptor, [9; NONCE_LEN]).encode();
         stream.write_all(&acceptor).await.unwrap();
 
-        let proof: [u8; PROOF_LEN] = read(&mut stream, "proof").await.unwrap();
-        let transcript = Transcript { dialer, acceptor };
-        transcript.verify(Some(&secret), Role::Dialer, &proof).unwrap();
-        let answer = transcript.proof(Some(&secret), Role::Acceptor);
+        let proof: [u8; MESSAGE_LEN] = read(&mut stream, "proof").await.unwrap();
+        let noise = Handshake::new(false, &preshared_key(), &[dialer, acceptor].concat());
+        let answer = noise.read(&proof).unwrap().0.write(&[0; _]).unwrap();
         stream.write_all(&encode_answer(HelloStatus::Accepted, &answer)).await.unwrap();
         [&dialer[..], &proof].concat()
     };
@@ -216,12 +287,12 @@ async fn a_replayed_handshake_is_rejected() {
     let (error, said) = accept_bytes(&recorded).await;
     assert!(matches!(error, Error::Secret), "{error:?}");
     let answer = decode_answer(said[HELLO_LEN..].try_into().unwrap()).unwrap();
-    assert_eq!(answer, (HelloStatus::Secret, [0; PROOF_LEN]));
+    assert_eq!(answer, (HelloStatus::Secret, [0; MESSAGE_LEN]));
 }
 
 /// Returns the sections of the golden file by title.
 fn golden() -> BTreeMap<&'static str, Vec<u8>> {
-    let text = include_str!("../../../testdata/format/v17/link.txt");
+    let text = include_str!("../../../testdata/format/v18/link.txt");
     let mut sections = BTreeMap::new();
     let mut title = "";
     for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
@@ -247,31 +318,55 @@ fn the_bytes_are_those_of_the_golden_file() {
     assert_eq!(Hello::decode(&dialer.encode(), Role::Dialer).unwrap(), dialer);
     assert_eq!(Hello::decode(&acceptor.encode(), Role::Acceptor).unwrap(), acceptor);
 
-    let transcript = Transcript { dialer: dialer.encode(), acceptor: acceptor.encode() };
-    let secret = Some(&Secret::new(SECRET).unwrap());
-    let proof = transcript.proof(secret, Role::Dialer);
+    let key = preshared_key();
+    assert_eq!(key[..], golden["pre-shared key, never sent"]);
+    let prologue = [dialer.encode(), acceptor.encode()].concat();
+    let mut dialer = Handshake::with_randomness(true, &key, &prologue, fill_with::<1>);
+    let acceptor = Handshake::with_randomness(false, &key, &prologue, fill_with::<2>);
+    let [from, to] = ["10.0.0.1:50000", "[fd00::2]:7000"].map(|text| text.parse().unwrap());
+    let addresses = encode_addresses(from, to);
+    assert_eq!(addresses[..], golden["payload of both, before its encryption"]);
+    let proof = dialer.write(&addresses).unwrap();
     assert_eq!(proof[..], golden["dialer's proof"]);
-    let proof = transcript.proof(secret, Role::Acceptor);
-    let answer = encode_answer(HelloStatus::Accepted, &proof);
+    let (mut acceptor, payload) = acceptor.read(&proof).unwrap();
+    assert_eq!(payload, addresses);
+    let message = acceptor.write(&addresses).unwrap();
+    let answer = encode_answer(HelloStatus::Accepted, &message);
     assert_eq!(answer[..], golden["acceptor's answer"]);
-    assert_eq!(decode_answer(&answer).unwrap(), (HelloStatus::Accepted, proof));
-    let dialer_key = transcript.key(secret, Role::Dialer).unwrap();
-    let acceptor_key = transcript.key(secret, Role::Acceptor).unwrap();
-    assert_eq!(dialer_key[..], golden["dialer's key, never sent"]);
-    assert_eq!(acceptor_key[..], golden["acceptor's key, never sent"]);
+    assert_eq!(decode_answer(&answer).unwrap(), (HelloStatus::Accepted, message));
+    let [dialer, acceptor] = [dialer.read(&message).unwrap().0, acceptor].map(Handshake::finish);
 
-    let mut sealer = Sealer::new(Some(dialer_key));
-    for (title, frame) in [
-        ("dialer's frame 0: data", Frame::new(FrameKind::Data, "message")),
-        ("dialer's frame 1: empty data", Frame::new(FrameKind::Data, "")),
-        ("dialer's frame 2: reply", Frame::new(FrameKind::Reply, "OK")),
-        ("dialer's frame 3: urgent", Frame::new(FrameKind::Urgent, "well")),
+    let mut datagram = Vec::new();
+    dialer.encrypt(Nonce::Datagram(1), b"payload", &mut datagram);
+    assert_eq!(datagram, golden["dialer's datagram 1 after its header: 'payload'"]);
+
+    let mut frames = Vec::new();
+    for (kind, body) in [
+        (FrameKind::Data, "message"),
+        (FrameKind::Data, ""),
+        (FrameKind::Reply, "OK"),
+        (FrameKind::Urgent, "well"),
     ] {
-        assert_eq!(sealer.seal(&frame, &frame.body).around(&frame.body), golden[title]);
+        Frame::new(kind, body).encode(&mut frames);
     }
-    assert_eq!(sealer.keepalive(), golden["dialer's frame 4: keepalive"]);
-    let mut sealer = Sealer::new(Some(acceptor_key));
-    assert_eq!(sealer.keepalive(), golden["acceptor's frame 0: keepalive"]);
+    assert_eq!(frames, golden["frames: data, empty data, reply, urgent"]);
+    assert_eq!(frame::keepalive()[..], golden["frame: keepalive"]);
+
+    let mut encryptors = [dialer, acceptor].map(Encryptor::new);
+    for (end, plain, title) in [
+        (0, &frames[..], "dialer's record 0: the four frames"),
+        (0, &frame::keepalive(), "dialer's record 1: keepalive"),
+        (1, &frame::keepalive(), "acceptor's record 0: keepalive"),
+    ] {
+        let mut record = Vec::new();
+        encryptors[end].encrypt(plain, &mut record);
+        assert_eq!(record, golden[title]);
+    }
+}
+
+fn fill_with<const BYTE: u8>(bytes: &mut [u8]) -> io::Result<()> {
+    bytes.fill(BYTE);
+    Ok(())
 }
 
 #[cfg(feature = "tls")]
@@ -350,7 +445,7 @@ mod with_tls {
                 if from.abs_diff(to) <= 1 {
                     let [dialled, accepted] = ends.map(Result::unwrap);
                     assert_eq!(accepted.stream.has_tls(), from >= 2, "{from} to {to}");
-                    assert_eq!(dialled.datagram_key, accepted.datagram_key);
+                    assert_one_session(&dialled, &accepted);
                 } else {
                     let [dialled, accepted] = ends.map(|end| end.err().unwrap().to_string());
                     let expected = Error::TlsStage { own: STAGES[from], peer: STAGES[to] };
@@ -384,7 +479,7 @@ mod with_tls {
         let either = staged(2, Some(Dial), Some(SECRET));
         for ends in [handshake(&bare, 2, &either).await, handshake(&either, 1, &bare).await] {
             let [dialled, accepted] = ends.map(Result::unwrap);
-            assert_eq!(dialled.datagram_key, accepted.datagram_key);
+            assert_one_session(&dialled, &accepted);
         }
 
         let both = staged(2, Some(Complete), Some(SECRET));

@@ -4,8 +4,7 @@
 //! that queues a few short frames then writes them to the socket itself, without blocking. The task
 //! takes over for long frames, and when the socket is full.
 //!
-//! To *seal* a frame is to compute its header and its authentication tag. The *cost* of a frame is
-//! the bytes that it counts towards the limit of the queue, `Outgoing`.
+//! The *cost* of a frame is the bytes that it counts towards the limit of the queue, `Outgoing`.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -17,7 +16,8 @@ use tokio::io::{AsyncWrite, AsyncWriteExt, WriteHalf};
 use tokio::time::timeout;
 
 use super::bundle::{Bundler, MESSAGES_MAX};
-use super::frame::{FrameKind, Sealed, Sealer};
+use super::frame::{self, FrameKind};
+use super::record::Encryptor;
 use super::{Error, Frame, KEEPALIVE_INTERVAL, PIECE_LEN, Result, Stream, io_error};
 use crate::transport::peers::Outgoing;
 
@@ -28,25 +28,29 @@ const WRITE_LEN: usize = 256 << 10;
 /// A long body is sent in pieces of this length. At 100 Mbit/s, one takes 5 ms.
 const PIECE_SENT_LEN: usize = 64 << 10;
 
-/// Seals frames and writes them to a connection.
+/// Encodes frames and writes them to a connection.
 pub(crate) struct Writer {
     stream: WriteHalf<Stream>,
-    sealer: Sealer,
+    /// It is `None` if the connection has TLS, or is private.
+    encryptor: Option<Encryptor>,
     bundler: Bundler,
-    /// Encoded frames that have not been written to the socket yet.
+    /// Encoded frames that have been neither encrypted nor written to the socket yet.
     buffer: Vec<u8>,
+    /// Encrypted bytes that have not been written yet. They come before `buffer`.
+    records: Vec<u8>,
     /// The cost of the frames that have been encoded, but still count towards the queue's limit. It
     /// is released once they have been written to the socket.
     leaving: usize,
 }
 
 impl Writer {
-    pub(super) fn new(stream: WriteHalf<Stream>, sealer: Sealer) -> Box<Writer> {
+    pub(super) fn new(stream: WriteHalf<Stream>, encryptor: Option<Encryptor>) -> Box<Writer> {
         Box::new(Writer {
             stream,
-            sealer,
+            encryptor,
             bundler: Bundler::default(),
             buffer: Vec::new(),
+            records: Vec::new(),
             leaving: 0,
         })
     }
@@ -56,18 +60,19 @@ impl Writer {
     pub(crate) fn write_now(&mut self, frames: &mut Vec<Frame>) -> bool {
         assert_eq!(self.leaving, 0, "earlier frames have left");
         self.add_all(frames);
+        self.encrypt_with(&[]);
+        let unsent = if self.encryptor.is_some() { &mut self.records } else { &mut self.buffer };
 
         let mut context = Context::from_waker(Waker::noop());
         let mut stream = Pin::new(&mut self.stream);
-        let Poll::Ready(Ok(written)) = stream.as_mut().poll_write(&mut context, &self.buffer)
-        else {
+        let Poll::Ready(Ok(written)) = stream.as_mut().poll_write(&mut context, unsent) else {
             return false;
         };
-        self.buffer.drain(..written);
+        unsent.drain(..written);
 
         // TLS may be holding back its last record.
-        let has_left = self.buffer.is_empty()
-            && matches!(stream.poll_flush(&mut context), Poll::Ready(Ok(())));
+        let has_left =
+            unsent.is_empty() && matches!(stream.poll_flush(&mut context), Poll::Ready(Ok(())));
         if has_left {
             self.leaving = 0;
         }
@@ -83,7 +88,7 @@ impl Writer {
     pub(super) async fn run(mut self: Box<Self>, outgoing: &Outgoing) -> Result<Infallible> {
         loop {
             assert!(
-                self.buffer.is_empty() && self.leaving == 0,
+                self.buffer.is_empty() && self.records.is_empty() && self.leaving == 0,
                 "a lent writer has nothing to send"
             );
             outgoing.lend(self);
@@ -91,7 +96,7 @@ impl Writer {
             self = outgoing.reclaim().ok_or(Error::Closed { operation: "send frames" })?;
 
             if frames.is_empty() {
-                self.buffer.extend(self.sealer.keepalive());
+                self.buffer.extend(frame::keepalive());
             }
             self.add_routine(&mut frames);
             self.send(frames.into(), outgoing).await?;
@@ -130,8 +135,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes a body without copying it, and lets urgent frames pass between its pieces. The
-    /// frame's last tag stays in the buffer.
+    /// Writes a body without copying it to the buffer, and lets urgent frames pass between its
+    /// pieces.
     async fn send_long(&mut self, frame: &Frame, outgoing: &Outgoing) -> Result<()> {
         for buffer in frame.leading() {
             for piece in buffer.chunks(PIECE_SENT_LEN) {
@@ -146,14 +151,14 @@ impl Writer {
             body = rest;
         }
 
-        let sealed = self.sealer.seal(frame, body);
         self.leaving += frame.cost();
-        self.write_sealed(&sealed, body).await
+        self.buffer.extend_from_slice(&frame.header(body));
+        self.write_with(body).await
     }
 
     async fn send_piece(&mut self, piece: &[u8], outgoing: &Outgoing) -> Result<()> {
-        let sealed = self.sealer.seal_piece(piece);
-        self.write_sealed(&sealed, piece).await?;
+        self.buffer.extend_from_slice(&frame::piece_header(piece));
+        self.write_with(piece).await?;
 
         // The other connections share this thread, and their heartbeats must not wait.
         tokio::task::yield_now().await;
@@ -161,21 +166,10 @@ impl Writer {
         Ok(())
     }
 
-    async fn write_sealed(&mut self, sealed: &Sealed, body: &[u8]) -> Result<()> {
-        self.buffer.extend_from_slice(&sealed.header);
-        self.write_with(body).await?;
-        self.buffer.extend_from_slice(sealed.tag());
-        Ok(())
-    }
-
     /// Appends a whole frame to the buffer.
     fn add(&mut self, frame: &Frame) {
-        assert!(frame.leading().is_empty(), "a frame of several buffers is too long to copy");
-        let sealed = self.sealer.seal(frame, &frame.body);
         self.leaving += frame.cost();
-        self.buffer.extend_from_slice(&sealed.header);
-        self.buffer.extend_from_slice(&frame.body);
-        self.buffer.extend_from_slice(sealed.tag());
+        frame.encode(&mut self.buffer);
     }
 
     fn add_urgent(&mut self, outgoing: &Outgoing) {
@@ -197,14 +191,24 @@ impl Writer {
         self.leaving += routine.iter().map(Frame::cost).sum::<usize>();
 
         for some in routine.chunks(MESSAGES_MAX) {
-            let bundle = self.bundler.pack(some);
-            self.buffer.extend(self.sealer.seal(&bundle, &bundle.body).around(&bundle.body));
+            self.bundler.pack(some).encode(&mut self.buffer);
         }
+    }
+
+    /// Moves the buffer and then `body` into records, if the connection has any. Returns what is
+    /// left of `body`.
+    fn encrypt_with<'a>(&mut self, body: &'a [u8]) -> &'a [u8] {
+        let Some(encryptor) = &mut self.encryptor else { return body };
+        encryptor.encrypt(&self.buffer, &mut self.records);
+        encryptor.encrypt(body, &mut self.records);
+        self.buffer.clear();
+        &[]
     }
 
     /// Writes the buffer and then `body`, in one system call if possible.
     async fn write_with(&mut self, body: &[u8]) -> Result<()> {
-        let mut slices = [IoSlice::new(&self.buffer), IoSlice::new(body)];
+        let body = self.encrypt_with(body);
+        let mut slices = [&self.records[..], &self.buffer, body].map(IoSlice::new);
         let mut slices = &mut slices[..];
         // This drops empty slices, because a write of zero bytes would look like a closed
         // connection.
@@ -217,6 +221,7 @@ impl Writer {
             }
         }
 
+        self.records.clear();
         self.buffer.clear();
         Ok(())
     }

@@ -149,7 +149,7 @@ pub(super) async fn answer(
         Ok(Some(link)) => {
             let link_id = (link.peer, link.stripe);
             if link.stripe.is_first() {
-                shared.datagrams.accept_from(link.peer, &link.datagram_key);
+                shared.datagrams.accept_from(link.peer, link.session.clone());
             }
             shared.failures.clear(Subject::From(Some(link.peer)));
 

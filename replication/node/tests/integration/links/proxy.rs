@@ -1,4 +1,4 @@
-//! A proxy between two nodes. It passes the handshake through and tampers with one frame.
+//! A proxy between two nodes. It passes the handshake through, and can tamper with one record.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -7,23 +7,25 @@ use std::sync::{Arc, Mutex};
 
 use crate::relay::{pass_through, relay};
 
-/// The length of the dialer's hello (72 bytes) and proof (32 bytes).
-const HANDSHAKE_LEN: usize = 72 + 32;
-const HEADER_LEN: usize = 8;
-const TAG_LEN: usize = 16;
+/// The length of the dialer's hello (72 bytes) and proof (84 bytes).
+const HANDSHAKE_LEN: usize = 72 + 84;
+const HEADER_LEN: usize = 2;
 
-/// How the proxy tampers with a frame.
+/// The proxy cannot read a record, so it recognises its victim by a length of at least this.
+pub(crate) const VICTIM_LEN: usize = 20_000;
+
+/// How the proxy tampers with a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tampering {
-    /// A bit of its body is flipped.
+    /// A bit of its frame's body is flipped.
     Alter,
-    /// It arrives as a frame of another kind.
+    /// The bits are flipped that would give its frame another kind.
     Relabel,
     /// It arrives twice.
     Repeat,
     /// It does not arrive.
     Drop,
-    /// It arrives after the frame that follows it.
+    /// It arrives after the record that follows it.
     Swap,
     /// Only half of it arrives; then the connection ends.
     Cut,
@@ -33,8 +35,10 @@ pub(crate) enum Tampering {
 pub(crate) struct Proxy {
     /// The number of connections so far.
     pub(crate) connections: Arc<AtomicU64>,
-    /// Applied once, to the first frame whose body starts with `victim`.
+    /// Applied once, to the first record of at least [`VICTIM_LEN`] bytes.
     pub(crate) tampering: Arc<Mutex<Option<Tampering>>>,
+    /// The records that the dialers have sent.
+    pub(crate) seen: Arc<Mutex<Vec<u8>>>,
 }
 
 impl Proxy {
@@ -45,47 +49,44 @@ impl Proxy {
         let proxy = self.clone();
         let forward = move |dialer: &TcpStream, node: &TcpStream| {
             proxy.connections.fetch_add(1, Ordering::SeqCst);
-            pass_on(dialer, node, &proxy.tampering)
+            pass_on(dialer, node, &proxy)
         };
         relay(listener, ([127, 0, 0, 1], to).into(), forward, pass_through);
         port
     }
 }
 
-fn pass_on(
-    mut dialer: &TcpStream,
-    mut node: &TcpStream,
-    tampering: &Mutex<Option<Tampering>>,
-) -> std::io::Result<()> {
+fn pass_on(mut dialer: &TcpStream, mut node: &TcpStream, proxy: &Proxy) -> std::io::Result<()> {
     let mut handshake = [0; HANDSHAKE_LEN];
     // Forward the hello by itself, because the dialer sends its proof only after the answer.
-    for part in handshake.chunks_mut(72) {
+    for part in <[_; 2]>::from(handshake.split_at_mut(72)) {
         dialer.read_exact(part)?;
         node.write_all(part)?;
     }
     loop {
-        let mut frame = read_frame(dialer)?;
-        let is_victim = frame[HEADER_LEN..].starts_with(b"victim");
-        let done = if is_victim { tampering.lock().unwrap().take() } else { None };
+        let mut record = read_record(dialer)?;
+        proxy.seen.lock().unwrap().extend_from_slice(&record);
+        let is_victim = record.len() >= VICTIM_LEN;
+        let done = if is_victim { proxy.tampering.lock().unwrap().take() } else { None };
         match done {
             None => {}
-            Some(Tampering::Drop) => frame.clear(),
-            Some(Tampering::Repeat) => frame.extend_from_within(..),
-            Some(Tampering::Alter) => frame[HEADER_LEN + 3] ^= 16,
-            // Byte 4 is the kind, and 2 is `FrameKind::Reply`.
-            Some(Tampering::Relabel) => frame[4] = 2,
-            Some(Tampering::Swap) => node.write_all(&read_frame(dialer)?)?,
-            Some(Tampering::Cut) => return node.write_all(&frame[..frame.len() / 2]),
+            Some(Tampering::Drop) => record.clear(),
+            Some(Tampering::Repeat) => record.extend_from_within(..),
+            Some(Tampering::Alter) => record[VICTIM_LEN / 2] ^= 16,
+            // Byte 4 of a frame is its kind: 1 for `FrameKind::Data`, and 2 for `FrameKind::Reply`.
+            Some(Tampering::Relabel) => record[HEADER_LEN + 4] ^= 1 ^ 2,
+            Some(Tampering::Swap) => node.write_all(&read_record(dialer)?)?,
+            Some(Tampering::Cut) => return node.write_all(&record[..record.len() / 2]),
         }
-        node.write_all(&frame)?;
+        node.write_all(&record)?;
     }
 }
 
-fn read_frame(mut dialer: &TcpStream) -> std::io::Result<Vec<u8>> {
-    let mut frame = vec![0; HEADER_LEN];
-    dialer.read_exact(&mut frame)?;
-    let len = u32::from_le_bytes([frame[0], frame[1], frame[2], frame[3]]);
-    frame.resize(HEADER_LEN + usize::try_from(len).unwrap() + TAG_LEN, 0);
-    dialer.read_exact(&mut frame[HEADER_LEN..])?;
-    Ok(frame)
+fn read_record(mut dialer: &TcpStream) -> std::io::Result<Vec<u8>> {
+    let mut record = vec![0; HEADER_LEN];
+    dialer.read_exact(&mut record)?;
+    let len = u16::from_le_bytes([record[0], record[1]]);
+    record.resize(HEADER_LEN + usize::from(len), 0);
+    dialer.read_exact(&mut record[HEADER_LEN..])?;
+    Ok(record)
 }
