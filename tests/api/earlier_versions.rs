@@ -16,6 +16,7 @@ use strandline_replication::cluster::ClusterVersion;
 use tempfile::TempDir;
 
 use crate::cluster::Cluster;
+use crate::waiting::wait_for;
 use crate::{copy_dir, keys};
 
 const CENTURY: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -169,6 +170,8 @@ fn a_replicated_store_is_opened_and_its_backup_restored() {
             check_and_extend(&db, &["table", "log"]);
 
             let group = db.group().unwrap();
+            // Version 4 needs no operator.
+            wait_for(|| group.status().unwrap().cluster_version.filter(|version| *version >= 4));
             let version = group.raise_cluster_version().unwrap();
             assert_eq!(group.status().unwrap().cluster_version, Some(version));
         }

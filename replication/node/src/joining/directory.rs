@@ -292,7 +292,8 @@ fn add_other_founders(mut map: ClusterMap, own: NodeId) -> Result<ClusterMap> {
 
 fn control_config() -> ControlConfig {
     let tick_us = u64::from(CONTROL_TICK.subsec_micros());
-    ControlConfig::new(tick_us, Randomness::new().draw())
+    let config = ControlConfig::new(tick_us, Randomness::new().draw());
+    ControlConfig { baseline: ClusterVersion::BASELINE, ..config }
 }
 
 fn storage(error: strandline_wal::Error) -> Error {

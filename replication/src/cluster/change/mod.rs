@@ -113,6 +113,9 @@ pub enum MapChange {
     RequireVersion(BTreeMap<NodeId, ClusterVersion>),
     /// Allows the formats of a cluster version. Every node must have saved a map that requires it.
     ActivateVersion(ClusterVersion),
+    /// Requires and activates a cluster version at once. No program that lacks it may be able to
+    /// connect.
+    AdoptVersion(ClusterVersion),
 
     /// Changes the route, the commit rule or the minimum of replicas in sync.
     SetMode(ModeChange),
@@ -373,6 +376,10 @@ impl ClusterMap {
             MapChange::RequireVersion(running) => self.require_version(running),
             MapChange::ActivateVersion(version) => {
                 self.formats.active = (*version).clamp(self.formats.active, self.formats.required);
+                Ok(())
+            }
+            MapChange::AdoptVersion(version) => {
+                self.adopt_version(*version);
                 Ok(())
             }
 

@@ -97,12 +97,15 @@ pub struct ControlConfig {
     pub seed: u64,
     /// The newest cluster version that the node's program supports.
     pub supported: ClusterVersion,
+    /// The cluster version that the transport guarantees for every peer. A cluster with an older
+    /// one raises itself to it, as soon as a majority of its acceptors runs.
+    pub baseline: ClusterVersion,
 }
 
 impl ControlConfig {
-    /// Returns the settings of a node that runs this program.
+    /// Returns the settings of a node that runs this program, and assumes nothing about its peers.
     pub fn new(tick_us: u64, seed: u64) -> Self {
-        Self { tick_us, seed, supported: ClusterVersion::NEWEST }
+        Self { tick_us, seed, supported: ClusterVersion::NEWEST, baseline: ClusterVersion::FIRST }
     }
 }
 
@@ -491,6 +494,7 @@ impl Controller {
         if is_due(&mut self.due.heartbeat, now_us, HEARTBEAT_US) {
             self.send_heartbeats(effects);
             self.register_directory();
+            self.adopt_baseline();
             self.activate_version();
 
             // An acceptor with an undecided proposal may confirm no leases. If its proposer has
@@ -544,6 +548,14 @@ impl Controller {
         let entry = self.map.nodes.get(&node);
         if entry.is_some_and(|entry| entry.directory != Some(directory)) {
             self.suggest(MapChange::RegisterDirectory { node, directory });
+        }
+    }
+
+    /// Proposes the baseline version to a cluster that has an older one. A node that is down need
+    /// not agree, because it can only return with a program that has that version.
+    fn adopt_baseline(&mut self) {
+        if self.map.formats.active < self.config.baseline && self.is_acceptor() {
+            self.suggest(MapChange::AdoptVersion(self.config.baseline));
         }
     }
 

@@ -9,6 +9,9 @@
 //!
 //! One change would not be enough. A node can be downgraded just after it has reported its new
 //! program, and would then receive new formats through Raft before it learns of the map.
+//!
+//! Versions up to [`ClusterVersion::BASELINE`] need neither an operator nor all nodes, because a
+//! program that lacks them cannot connect. A cluster adopts them in one change.
 
 use std::collections::BTreeMap;
 
@@ -33,8 +36,11 @@ impl ClusterVersion {
     /// flight.
     pub const ORDERED_SESSIONS: Self = Self(3);
 
+    /// The version that every program supports whose peer protocol can connect to this one.
+    pub const BASELINE: Self = Self(4);
+
     /// The newest version that this program supports. `docs/format/README.md` says when to raise it.
-    pub const NEWEST: Self = Self(3);
+    pub const NEWEST: Self = Self(4);
 
     /// Checks that a program with this version may use data that has the `required` one.
     ///
@@ -91,6 +97,12 @@ impl Formats {
 }
 
 impl ClusterMap {
+    /// Requires and activates `version`, unless the cluster has it already.
+    pub(in crate::cluster) fn adopt_version(&mut self, version: ClusterVersion) {
+        let Formats { required, active } = self.formats;
+        self.formats = Formats { required: required.max(version), active: active.max(version) };
+    }
+
     /// Raises the required version to the newest one that a `running` node supports. Fails unless
     /// every node of the map is running and supports that version.
     pub(in crate::cluster) fn require_version(

@@ -33,6 +33,8 @@ pub struct Site {
     in_flight: VecDeque<(u64, ControlInput)>,
     /// The newest version that any node has activated.
     active: ClusterVersion,
+    /// The baseline of the programs that are started from now on.
+    pub baseline: ClusterVersion,
     result: Option<Result<Arc<ClusterMap>, ChangeError>>,
     random: Random,
 }
@@ -48,6 +50,7 @@ impl Site {
             running: BTreeMap::new(),
             in_flight: VecDeque::new(),
             active: OLD,
+            baseline: OLD,
             result: None,
             random: Random::new(seed),
         };
@@ -71,7 +74,8 @@ impl Site {
     }
 
     fn config(&mut self, supported: ClusterVersion) -> ControlConfig {
-        ControlConfig { tick_us: TICK_US, seed: self.random.next_u64(), supported }
+        let seed = self.random.next_u64();
+        ControlConfig { tick_us: TICK_US, seed, supported, baseline: self.baseline }
     }
 
     pub fn crash(&mut self, id: u64) {

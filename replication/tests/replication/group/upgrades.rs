@@ -5,7 +5,7 @@
 //! program and the old cluster version. `restart` returns false if the program refuses the
 //! directory.
 
-use strandline_replication::cluster::Formats;
+use strandline_replication::cluster::{ClusterVersion, Formats};
 
 use crate::common::upgrades::{self, NEW, OLD, Site};
 
@@ -34,5 +34,35 @@ fn no_old_program_runs_once_a_version_is_active() {
     for seed in 1..=100 {
         println!("seed {seed}");
         upgrades::raise_under_faults(seed);
+    }
+}
+
+#[test]
+fn a_majority_adopts_the_baseline_by_itself_and_leaves_later_versions_to_the_operator() {
+    let later = ClusterVersion(NEW.0 + 1);
+    for seed in 1..=10 {
+        println!("seed {seed}");
+        let mut site = Site::rolled(seed);
+        for id in 1..=3 {
+            site.crash(id);
+        }
+        site.baseline = NEW;
+
+        assert!(site.restart(1, later));
+        site.run(3);
+        assert_eq!(site.formats(1), Some(Formats::of(OLD)));
+
+        assert!(site.restart(2, later));
+        site.run(3);
+        assert!((1..=2).all(|id| site.formats(id) == Some(Formats::of(NEW))));
+
+        assert!(site.restart(3, later));
+        site.run(3);
+        assert!((1..=3).all(|id| site.formats(id) == Some(Formats::of(NEW))));
+        assert!(!site.restart(3, OLD));
+
+        assert!(site.restart(3, later));
+        site.run(1);
+        assert_eq!(site.raise(), Ok(Formats::of(later)));
     }
 }

@@ -211,18 +211,40 @@ fn check_spread(cluster: Cluster) {
     assert_eq!(cluster.status(1)["cluster_version"]["active"], ClusterVersion::NEWEST.0);
 }
 
+fn unpack_spread(archive: &Path) -> Cluster {
+    let cluster = Cluster::prepare(3);
+    let nodes = cluster.dir.sibling("nodes");
+    unpack(archive, &nodes);
+    for index in 0..3 {
+        std::fs::rename(nodes.join(index.to_string()), cluster.data(index)).unwrap();
+        succeed(&format!("verify {}", cluster.data(index).display()));
+    }
+    cluster
+}
+
 #[test]
 fn the_directories_of_a_spread_cluster_are_opened() {
     for archive in archives(SPREAD_CLUSTER) {
-        let cluster = Cluster::prepare(3);
-        let nodes = cluster.dir.sibling("nodes");
-        unpack(&archive, &nodes);
-        for index in 0..3 {
-            std::fs::rename(nodes.join(index.to_string()), cluster.data(index)).unwrap();
-            succeed(&format!("verify {}", cluster.data(index).display()));
-        }
-        check_spread(cluster);
+        check_spread(unpack_spread(&archive));
     }
+}
+
+#[test]
+fn an_old_cluster_raises_its_version_by_itself_while_a_node_is_down() {
+    let mut cluster = unpack_spread(&archives(SPREAD_CLUSTER)[0]);
+    let await_baseline = |cluster: &Cluster, index| {
+        let active = || cluster.status(index)["cluster_version"]["active"].as_u64();
+        await_true("the new version", || active() >= Some(ClusterVersion::BASELINE.0.into()));
+    };
+
+    cluster.restart(0);
+    cluster.restart(1);
+    await_baseline(&cluster, 0);
+    await_baseline(&cluster, 1);
+
+    cluster.restart(2);
+    await_baseline(&cluster, 2);
+    check_data(&cluster.nodes[2]);
 }
 
 #[test]
