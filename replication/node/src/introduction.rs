@@ -9,11 +9,12 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use strandline_replication::cluster::NodeEntry;
 use strandline_replication::cluster::joining::{
     Answer, Call, Introduction, Purpose, Standing, Verdict,
 };
+use strandline_replication::cluster::{ClusterMap, NodeEntry};
 use strandline_replication::group::NodeId;
+use tokio::sync::SetOnce;
 
 use crate::logins::Attempt;
 use crate::platform::clock::Randomness;
@@ -22,7 +23,7 @@ use crate::sync::lock;
 use crate::transport::NO_NODE;
 use crate::transport::link::Error;
 use crate::transport::{Security, calls};
-use crate::{NodeOptions, Secret};
+use crate::{NodeOptions, PasswordSource};
 
 /// The timeout of a call that the other node answers without changing anything, such as `Look`.
 pub(crate) const LOOK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,9 +42,9 @@ pub(crate) struct Caller {
     is_host_unknown: bool,
     join: Vec<String>,
     security: Security,
-    /// The key that is derived from the clients' password. It protects admission to the cluster if
-    /// the node has neither a cluster secret nor TLS.
-    password: Option<Secret>,
+    /// Whether passwords protect admission to the cluster, for lack of a cluster secret and TLS.
+    uses_passwords: bool,
+    passwords: SetOnce<PasswordSource>,
 }
 
 impl Caller {
@@ -53,7 +54,8 @@ impl Caller {
             entry: Mutex::new(options.entry.clone()),
             is_host_unknown: options.is_host_unknown,
             join: options.join.clone(),
-            password: options.password.clone().filter(|_| !security.is_authenticated()),
+            uses_passwords: options.has_passwords && !security.is_authenticated(),
+            passwords: SetOnce::new(),
             security,
         }
     }
@@ -68,6 +70,10 @@ impl Caller {
 
     pub(crate) fn security(&self) -> &Security {
         &self.security
+    }
+
+    pub(crate) fn set_passwords(&self, source: PasswordSource) {
+        assert!(self.passwords.set(source).is_ok(), "a node has one source of passwords");
     }
 
     pub(crate) fn entry(&self) -> NodeEntry {
@@ -116,12 +122,13 @@ impl Caller {
             return Err(Error::Unauthenticated);
         }
 
+        let passwords = self.passwords_for(&purpose).await;
         let request = |local| {
             self.learn_host(local);
             let from = self.introduce(standing());
             let mut call = Call { from, purpose, proof: Vec::new(), dialled: address.to_owned() };
-            if let Some(password) = self.password_for(&call) {
-                call.proof = password.sign(&[call.from.entry.peer_address.as_bytes()]).to_vec();
+            if let Some(passwords) = passwords {
+                call.proof = passwords.prove(&call);
             }
             call.encode()
         };
@@ -135,10 +142,24 @@ impl Caller {
         Call::decode(request).inspect_err(|error| tracing::debug!(%error, "dropped a call")).ok()
     }
 
-    /// Returns the refusal of a request for admission that lacks the proof of this node's password.
-    pub(crate) async fn check_password(&self, call: &Call) -> Option<Verdict> {
-        let password = self.password_for(call)?;
-        let is_proved = password.verify(&[call.from.entry.peer_address.as_bytes()], &call.proof);
+    /// Returns the refusal of a request for admission that proves none of this node's passwords.
+    /// `map` is that of this node's cluster, if it has one.
+    pub(crate) async fn check_password(
+        &self,
+        call: &Call,
+        map: Option<&ClusterMap>,
+    ) -> Option<Verdict> {
+        let source = self.passwords_for(&call.purpose).await?;
+        if map.is_some_and(|map| source.admits_founder(call, map)) {
+            return None;
+        }
+        let Some(passwords) = (source.current)(map) else {
+            return Some(Verdict::Busy("it has not loaded its users yet".into()));
+        };
+        if !passwords.is_required {
+            return None;
+        }
+        let is_proved = passwords.admit(call);
 
         // These calls could be used to guess the password of the user `default`, so they are
         // delayed like its logins. Without a cluster secret or TLS, the peer port listens only on
@@ -148,13 +169,15 @@ impl Caller {
         let (_, delay) = self.security.logins.judge(attempt, is_proved);
         tokio::time::sleep(delay).await;
 
-        let reason = "it requires a password; start both nodes with the same requirepass, or with a \
-                      cluster secret";
+        let reason = "it requires a password; start the new node with the cluster's password as its \
+                      requirepass, or with the same aclfile, or give all nodes a cluster secret";
         (!is_proved).then(|| Verdict::Refused(reason.into()))
     }
 
-    fn password_for(&self, call: &Call) -> Option<&Secret> {
-        self.password.as_ref().filter(|_| matches!(call.purpose, Purpose::Join | Purpose::Meet))
+    /// Waits for the passwords, if a call with this purpose needs them.
+    async fn passwords_for(&self, purpose: &Purpose) -> Option<&PasswordSource> {
+        let is_needed = self.uses_passwords && matches!(purpose, Purpose::Join | Purpose::Meet);
+        if is_needed { Some(self.passwords.wait().await) } else { None }
     }
 }
 

@@ -66,6 +66,7 @@ pub mod logins;
 pub mod memory;
 mod node;
 mod options;
+mod passwords;
 #[doc(hidden)]
 pub mod platform;
 mod sync;
@@ -83,6 +84,7 @@ pub use node::{Groups, Hosted, Node, check_zone};
 #[doc(hidden)]
 pub use node::{check_forgotten_groups, with_placement};
 pub use options::{GroupOptions, LocalData, NodeOptions};
+pub use passwords::{PasswordSource, Passwords};
 pub use strandline_engine::{
     Batch, Changes, Direction, EngineOptions, Entry, EntryHeader, Error as StorageError, Index,
     KeyspaceId, Op, OpKind, Range, Read, View,

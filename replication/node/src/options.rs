@@ -40,9 +40,10 @@ pub struct NodeOptions {
     pub security: Security,
     /// The file from which the shared secret is loaded, in place of the one in `security`.
     pub secret_file: Option<PathBuf>,
-    /// Makes a node without a secret or TLS admit only nodes with the same password. Otherwise
-    /// anyone on its machine could read its data by starting a node that joins it.
-    pub password: Option<Secret>,
+    /// Declares that the application's clients may need passwords. Without a secret or TLS, the
+    /// node then neither joins nor admits another until
+    /// [`set_passwords`](crate::Joining::set_passwords) has been called.
+    pub has_passwords: bool,
     /// The `HOST:PORT` on which the node listens for peers in place of its address, for example
     /// inside a container.
     pub listen: Option<String>,

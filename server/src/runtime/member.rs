@@ -11,7 +11,7 @@ use strandline_redis::executor::machine::{RedisMachine, Shared};
 use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
 
 use super::start;
-use crate::cluster::{relay, users};
+use crate::cluster::{credentials, relay, users};
 use crate::connection::Server;
 use crate::core::Store;
 use crate::error::Result;
@@ -23,9 +23,10 @@ const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which a server without a cluster checks whether it should stop.
 const SHUTDOWN_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Attaches a node that has belonged to a cluster before this start.
+/// Tells the node the passwords, and attaches it if it has belonged to a cluster before this start.
 pub(super) fn begin(server: &Arc<Server>) -> Result<()> {
     let forming = server.cluster.forming().expect("the server is a cluster node");
+    forming.joining.set_passwords(credentials::password_source(&server.core));
     forming.joining.wait(Duration::ZERO).map_or(Ok(()), |node| attach(server, node))
 }
 

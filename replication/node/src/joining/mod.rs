@@ -141,6 +141,15 @@ impl Joining {
         self.caller.security().logins.clone()
     }
 
+    /// Supplies the passwords that [`NodeOptions::has_passwords`] has announced.
+    ///
+    /// # Panics
+    ///
+    /// If it has been called before.
+    pub fn set_passwords(&self, source: crate::PasswordSource) {
+        self.caller.set_passwords(source);
+    }
+
     /// Returns the node, after waiting for at most `timeout` until it belongs to a cluster.
     ///
     /// # Errors

@@ -390,7 +390,7 @@ impl Waiting {
 
     /// Decides the answer to a call from another node.
     async fn judge(&self, call: Call) -> Verdict {
-        if let Some(refusal) = self.caller.check_password(&call).await {
+        if let Some(refusal) = self.caller.check_password(&call, None).await {
             return refusal;
         }
 

@@ -175,8 +175,8 @@ pub struct Call {
     pub from: Introduction,
     /// Its request.
     pub purpose: Purpose,
-    /// In a request for admission without a credential, the proof that the caller has the same
-    /// password for its clients. Otherwise it is empty.
+    /// In a request for admission without a credential, the proofs of the passwords that the caller
+    /// knows. Otherwise it is empty.
     pub proof: Vec<u8>,
     /// The peer address that the caller has dialled, before it was resolved.
     pub dialled: String,

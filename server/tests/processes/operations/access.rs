@@ -122,6 +122,9 @@ const STAGES: [Stage; 10] = [
     Stage { name: "restored", enter: Site::restore_alone, meanwhile: Site::wipe_others, ..SERVING },
 ];
 
+/// Lets a node with an empty directory join, without telling it the password of the clients.
+pub(super) const NODE_USER: &str = "user = \"node on >shared\"";
+
 const ADMIN: &str = "--user admin --password root";
 
 /// A connection to any kind of port.
@@ -193,6 +196,7 @@ impl Site {
                  tls-ca-cert-file = \"{dir}/tls/authority.pem\""
             );
             cluster.configure(index, &lines);
+            cluster.configure(index, NODE_USER);
         }
 
         let [forward, sentinel, http] = [(); 3].map(|()| own_port());

@@ -98,7 +98,7 @@ fn a_witness_requires_the_password_too() {
 #[test]
 #[ignore = "slow"]
 fn a_node_that_restarts_or_has_a_new_disk_is_not_open_to_everybody() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::start_with(3, |_| super::access::NODE_USER);
     cluster.client(2).await_answer("acl setuser default >secret", "OK");
 
     for index in 0..3 {

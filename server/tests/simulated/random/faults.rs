@@ -39,8 +39,9 @@ pub(super) struct Nemesis<'a> {
     pub(super) cluster: Cluster,
     pub(super) audience: &'a Audience,
     pub(super) periods: &'a Periods<'a>,
-    /// The flags of a new node, which are empty unless the cluster is sharded.
+    /// The flags of a new node.
     pub(super) flags: &'a str,
+    pub(super) is_sharded: bool,
 }
 
 fn pause(max_ms: u64) {
@@ -98,7 +99,7 @@ impl Nemesis<'_> {
     fn move_data(&mut self, node: u8, disturb: fn(&mut Self)) {
         let cluster = &self.cluster;
         let prefix = pick(&PREFIXES);
-        if !self.flags.is_empty() {
+        if self.is_sharded {
             tracing::info!(node, "TEST: move a slot");
             let slot = cluster.ask(node, &format!("cluster keyslot {}", below(2))).unwrap();
             let name = cluster.ask(node, "cluster myid").unwrap();

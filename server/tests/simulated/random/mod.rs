@@ -59,7 +59,9 @@ impl Audience {
 pub(crate) fn play() {
     let is_sharded = below(4) == 0;
     let port = pick(&[PORT, FORWARD_PORT]);
-    let flags = if is_sharded { "--cluster-enabled yes" } else { "" };
+    let sharding = if is_sharded { "--cluster-enabled yes" } else { "" };
+    // The common user is the credential of nodes that join after the password has been set.
+    let flags = &format!("--user node on >shared {sharding}");
     tracing::info!(is_sharded, port, "TEST: three nodes");
     choose_links();
 
@@ -77,7 +79,7 @@ pub(crate) fn play() {
     let anomalies = workload::run(audience, below(u64::MAX), PAUSE_MAX_MS, is_sharded, |periods| {
         let others = || beside("rights", || rights::check(audience), || messages::check(audience));
         beside("messages", others, || {
-            faults::Nemesis { cluster, audience, periods, flags }.attack();
+            faults::Nemesis { cluster, audience, periods, flags, is_sharded }.attack();
             audience.is_over.store(true, Ordering::Relaxed);
         });
     });

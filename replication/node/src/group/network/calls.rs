@@ -259,7 +259,8 @@ impl Calls {
 
     /// Decides the answer to a call from another node.
     async fn judge(&self, call: &Call) -> Verdict {
-        if let Some(refusal) = self.caller.check_password(call).await {
+        let map = self.control.map();
+        if let Some(refusal) = self.caller.check_password(call, map.as_deref()).await {
             return refusal;
         }
 
@@ -398,6 +399,10 @@ impl Calls {
                 ChangeError::Refused(reason) => Verdict::Refused(reason.to_string()),
                 error => Verdict::Busy(error.to_string()),
             })?;
+            // A node that was cut off learns only now of a password that was set meanwhile.
+            if let Some(refusal) = self.caller.check_password(call, Some(&map)).await {
+                return Err(refusal);
+            }
             admitted = admission(&map)?;
         }
         let Admission::Replace(node) = admitted else {
