@@ -38,10 +38,11 @@ pub use strandline_backup::{
     Restored, Result, Retention, Target, Verified,
 };
 use strandline_backup::{EMBEDDED, Embedded, Restore};
-use strandline_disk::RealDisk;
+use strandline_disk::{Disk, RealDisk};
 use strandline_engine::{EngineOptions, GroupId};
 
-use crate::{Db, StorageError, testing};
+use crate::store::gap::{self, CopyKind};
+use crate::{Db, Position, StorageError, testing};
 
 /// Each backup names the kind of program that wrote it, so that a restore can refuse the wrong
 /// kind. This is the name for replicated stores. Local ones use `EMBEDDED`.
@@ -111,16 +112,17 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
     let archive = target.only_store()?.remove(0);
     let dir = dir.as_ref();
     let mut options = EngineOptions::default();
-    let restore = match testing::disk_for(dir) {
+    let (disk, dir) = match testing::disk_for(dir) {
         Some(disk) => {
             // A crash test is running. It must be repeatable, so it gets no threads and no random
             // ID.
             options.background = false;
             options.wal.new_log_id = testing::log_id(dir);
-            Restore::begin(disk.mount(), &testing::resolve(dir))?
+            (disk.mount(), testing::resolve(dir))
         }
-        None => Restore::begin(Arc::new(RealDisk::open(dir, None)?), dir)?,
+        None => (Arc::new(RealDisk::open(dir, None)?) as Arc<dyn Disk>, dir.into()),
     };
+    let restore = Restore::begin(Arc::clone(&disk), &dir)?;
 
     // This chooses the state machine that replays the archived log. A local store needs none. The
     // backups of a server or a replicated store are refused.
@@ -129,7 +131,8 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
         _ => Err(backup.of_another_program(EMBEDDED)),
     };
     let progress = Progress::default();
-    let restored = restore.group(&archive, point, options, machine, &progress)?;
+    let restored = restore.group(&archive, point, options.clone(), machine, &progress)?;
+    gap::leave(&disk, &dir, options, CopyKind::Local(Position(restored.index.0)))?;
 
     // `None`, because a local store has no cluster layout to save in the directory.
     restore.finish(None).map(|()| restored)

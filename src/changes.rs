@@ -22,10 +22,10 @@ use strandline_engine::{
 use strandline_wal::Lsn;
 
 use crate::keys::layout::Layout;
-use crate::store::Store;
 use crate::store::cleaning::feeds::Bookmark;
 use crate::store::write::waiting::block_on;
 use crate::store::write::{is_internal, lock};
+use crate::store::{Store, gap};
 use crate::{Bytes, Error, KeyType, Keyspace, Result, Value, ValueType};
 
 /// A feed copies about this many bytes out of the WAL at a time.
@@ -33,6 +33,9 @@ const READ_AHEAD_LEN: usize = 1 << 20;
 
 /// The number of a commit. The numbers rise from 1, across restarts, and have gaps where the store
 /// has made commits of its own. In a replicated store they are the same on every node.
+///
+/// A checkpoint and a restored backup skip billions of numbers before their first commit, so that
+/// they use none of the original's again.
 ///
 /// The position of a durable commit is permanent within a [timeline](crate::Db::timeline). If a
 /// crash loses commits at [`Durability::Memory`](crate::Durability::Memory), their positions are
@@ -128,8 +131,8 @@ pub enum Change<K = Vec<u8>, V = Value> {
 /// falls further behind gets [`Error::ChangesTrimmed`]. It must then take a snapshot, call
 /// [`Db::sync`](crate::Db::sync), copy the snapshot, and follow the changes after its position.
 ///
-/// Save the store's [timeline](crate::Db::timeline) with the position. After a restore or a forced
-/// recovery, it shows that the same position may now mean another commit.
+/// The same error refuses the position of a commit that a restore has undone. After a forced
+/// recovery of a replicated store, only its [timeline](crate::Db::timeline) shows that.
 ///
 /// ```
 /// # let dir = tempfile::tempdir()?;
@@ -200,10 +203,13 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         let wal = store.current()?.log().clone();
         let oldest = Position(wal.first().0 - 1);
         let last = Position(wal.last().0.max(store.applied().0));
-        if position < oldest {
+        let index = store.gap().index(position);
+
+        // A high position that the store has not reached is from after the gap of another copy.
+        if index.0 < oldest.0 || index.0 > last.0 && index.0 >= gap::LEN_MIN {
             return Err(Error::ChangesTrimmed { position, oldest });
         }
-        if position > last {
+        if index.0 > last.0 {
             let reason = format!("position {position} is after the store's last commit, {last}");
             return Err(Error::InvalidArgument(reason));
         }
@@ -211,8 +217,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         // The drop may precede `position`, in which case the feed never comes across it.
         let is_dropped = only.is_some_and(|keyspace| store.check_keyspace(keyspace).is_err());
         let end = is_dropped.then(|| Position(store.applied().0));
-        let bookmark = store.feeds().register(Index(position.0), only);
-        Ok(Self { position, end, ..Self::at(store, bookmark) })
+        let bookmark = store.feeds().register(index, only);
+        Ok(Self { position: Position(index.0), end, ..Self::at(store, bookmark) })
     }
 
     fn at(store: Arc<Store>, bookmark: Arc<Bookmark>) -> Self {
@@ -232,7 +238,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
 
     /// Returns the position after which the feed continues.
     pub fn position(&self) -> Position {
-        self.position
+        self.store.gap().position(Index(self.position.0))
     }
 
     /// Returns the keyspace that had `name` at the feed's position, without its types. The store

@@ -20,6 +20,7 @@ use crate::handles::schemas;
 use crate::keys::layout::{Layout, TypeNames};
 use crate::read_only;
 use crate::store::cleaning::erase;
+use crate::store::gap::{self, CopyKind};
 use crate::store::journal::PageCache;
 use crate::store::log::Log;
 use crate::store::write::{Action, INTERNAL_KEYSPACE, Write, is_internal};
@@ -469,19 +470,19 @@ impl Db {
 
     /// Returns the position of the last commit that this node has applied.
     pub fn position(&self) -> Position {
-        Position(self.store().applied().0)
+        self.store().gap().position(self.store().applied())
     }
 
     /// Returns a number that identifies the series of commits to which [`Position`]s refer, like a
     /// timeline in PostgreSQL. It stays the same across restarts and elections, and on all nodes.
     ///
-    /// A restored backup, a checkpoint and a store that `Node::recover` has rebuilt can give the
-    /// positions of lost commits to new ones, so each has a new timeline. So has a local store that
-    /// becomes replicated.
+    /// A restored backup, a checkpoint, a local store that becomes replicated and a store that
+    /// `Node::recover` has rebuilt each have a new timeline.
     ///
-    /// A consumer of the change feed saves the timeline before it takes its first snapshot, and
-    /// compares it each time that it has opened a feed. If it differs, the consumer must start
-    /// again from a snapshot.
+    /// Only the last of these gives the positions of lost commits to new ones. A consumer of a
+    /// replicated store's change feed therefore saves the timeline before it takes its first
+    /// snapshot, and compares it each time that it has opened a feed. If it differs, the consumer
+    /// must start again from a snapshot.
     ///
     /// ```
     /// # let db = strandline::Db::temporary()?;
@@ -566,8 +567,9 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// [`Error::ChangesTrimmed`] if those commits are no longer in the WAL, and
-    /// [`Error::InvalidArgument`] if the store has not reached `after`, or is a stale replica.
+    /// [`Error::ChangesTrimmed`] if those commits are no longer in the WAL, or `after` is of a
+    /// commit that a restore has undone. [`Error::InvalidArgument`] if the store has not reached
+    /// `after`, or is a stale replica.
     pub fn changes(&self, after: Position) -> Result<ChangeFeed> {
         ChangeFeed::new(Arc::clone(self.store()), after, None)
     }
@@ -708,17 +710,13 @@ impl Db {
             }
         };
 
+        let position = |index| self.store().gap().position(index);
+        let options = engine::EngineOptions { wal: wal.clone(), ..Default::default() };
+        let finish = |index| gap::leave(&disk, &path, options, CopyKind::Local(position(index)));
+
         // Only a writer may use hard links. A table that a reader has flushed exists only in
         // memory, so a link would get the writer's table of the same name.
-        let index = engine.checkpoint_to(Arc::clone(&disk), &path, wal, is_writer)?;
-
-        // The copy of a replica has the state of replication. Removing that makes it a local store.
-        if !engine.machine_state().is_empty() {
-            let options = engine::EngineOptions { background: false, ..Default::default() };
-            engine::Engine::open_on_disk(disk, &path, options)?
-                .close_with_machine_state(Vec::new())?;
-        }
-        Ok(Position(index.0))
+        Ok(position(engine.checkpoint_then(Arc::clone(&disk), &path, wal, is_writer, finish)?))
     }
 
     /// Cancels the calls of [`compact_range`](Keyspace::compact_range), in all keyspaces, and of

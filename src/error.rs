@@ -78,10 +78,12 @@ pub enum Error {
         /// The name under which the handle was opened.
         name: String,
     },
-    /// The commits that a change feed needs are no longer in the WAL.
+    /// The commits that a change feed needs are no longer in the WAL, or a restore has undone the
+    /// commit at its position.
     #[error(
-        "the changes after position {position} were trimmed from the log, which now starts after \
-         {oldest}; start again from a snapshot, and consider raising `retain_commits`"
+        "the changes after position {position} were trimmed from the log or undone by a restore, \
+         and the log now starts after {oldest}; start again from a snapshot, and consider raising \
+         `retain_commits`"
     )]
     ChangesTrimmed {
         /// The position after which the feed was to continue.

@@ -525,7 +525,7 @@ class Db(Keyspace):
         return self._source.position()
 
     def timeline(self) -> int:
-        """Returns a number that changes when a restore or a recovery has made saved positions invalid."""
+        """Returns a number that changes with a restore, and when a forced recovery makes saved positions invalid."""
         return self._source.timeline()
 
     def existing_keyspace(self, name: str) -> Keyspace | None:

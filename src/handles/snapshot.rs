@@ -65,7 +65,7 @@ impl Snapshot {
     /// Returns the position of the last commit that the snapshot includes. It is
     /// [`Position::START`] if the snapshot could not be taken.
     pub fn position(&self) -> Position {
-        self.view.as_ref().map_or(Position::START, |view| Position(view.index().0))
+        self.view.as_ref().map_or(Position::START, |view| self.store.gap().position(view.index()))
     }
 
     /// Returns the keyspaces of the snapshot in order of creation, as [bytes](Db::raw_keyspace).

@@ -5,13 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use strandline_backup::Restore;
-use strandline_disk::RealDisk;
+use strandline_disk::{Disk, RealDisk};
 use strandline_engine::{EngineOptions, GroupId};
 use strandline_node::backup::{Layout, replaying};
 
 use crate::backup::{
     Archive, Backup, Error, Point, Progress, REPLICATED, Restored, Result, Target,
 };
+use crate::store::gap::{self, CopyKind};
 use crate::store::replicated_log::handler::RequestHandler;
 
 /// The result of [`restore`]. It dereferences to the list of the stores that were restored.
@@ -72,7 +73,8 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
         layout.as_ref().is_none_or(|layout| layout.groups().any(|(id, _)| id == archive.group()))
     };
 
-    let restore = Restore::begin(Arc::new(RealDisk::open(dir, None)?), dir)?;
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(dir, None)?);
+    let restore = Restore::begin(Arc::clone(&disk), dir)?;
     let mut stores = Vec::new();
     let progress = Progress::default();
     for archive in archives.iter().filter(is_wanted) {
@@ -85,9 +87,11 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
         };
         match restore.group(archive, point, EngineOptions::default(), machine, &progress) {
             Ok(store) => stores.push(store),
-            Err(Error::NoBackup(_)) if layout.is_some() && begins_after(archive, point)? => {}
+            Err(Error::NoBackup(_)) if layout.is_some() && begins_after(archive, point)? => continue,
             Err(error) => return Err(error),
         }
+        let options = EngineOptions { group: archive.group(), ..EngineOptions::default() };
+        gap::leave(&disk, dir, options, CopyKind::Replica)?;
     }
 
     let no_cluster = || Error::NoBackup(format!("{} describes no cluster", target.url()));

@@ -21,6 +21,7 @@
 //! | [`cleaning`] | deletes expired and abandoned data |
 //! | [`catch_up`] | lets a read-only store follow the writer in another process |
 //! | [`clock`] | notices when the clock is set back, and keeps the time of commands from following it |
+//! | [`gap`] | keeps a checkpoint or a restored backup from using the positions of its original |
 //! | [`fork`] | keeps a forked child away from the store |
 
 pub(crate) mod async_scan;
@@ -28,6 +29,7 @@ pub(crate) mod catch_up;
 pub(crate) mod cleaning;
 pub(crate) mod clock;
 pub(crate) mod cold_reads;
+pub(crate) mod gap;
 pub(crate) mod journal;
 mod listeners;
 pub(crate) mod log;
@@ -52,6 +54,7 @@ use self::catch_up::{Descriptors, Progress, Tail};
 use self::cleaning::purge;
 use self::clock::ClockWatch;
 use self::cold_reads::{ColdReads, Lookups};
+use self::gap::Gap;
 use self::journal::{Journal, PageCache};
 use self::log::Log;
 use self::queue::Queue;
@@ -100,6 +103,7 @@ pub(crate) struct Store {
     feeds: cleaning::feeds::Feeds,
     /// The last position that a local store has recovered, if it had not been closed.
     recovered: Option<Position>,
+    gap: Gap,
 }
 
 /// The parts of a store that depend on whether it was opened read-only.
@@ -129,7 +133,8 @@ impl Store {
         options: &Options,
     ) -> Result<Self> {
         let has_crashed = matches!(log, Log::Local(_)) && !engine.recovery().closed;
-        let recovered = has_crashed.then(|| Position(engine.log().last().0));
+        let gap = if log.is_replicated() { Gap::default() } else { Gap::find(engine.log()) };
+        let recovered = has_crashed.then(|| gap.position(engine::Index(engine.log().last().0)));
 
         let lifecycle = Arc::new(Lifecycle::new());
         #[cfg(feature = "simulation")]
@@ -165,6 +170,7 @@ impl Store {
             erasure_turn: Mutex::default(),
             feeds: cleaning::feeds::Feeds::default(),
             recovered,
+            gap,
         })
     }
 
@@ -378,6 +384,10 @@ impl Store {
         let wall_ms = writer.wall_ms();
         let lead = Duration::from_millis(writer.machine().time_floor().lift(wall_ms) - wall_ms);
         self.clock.set_back().max(if lead.as_secs() > 0 { lead } else { Duration::ZERO })
+    }
+
+    pub(crate) fn gap(&self) -> Gap {
+        self.gap
     }
 
     pub(crate) fn recovered(&self) -> Option<Position> {

@@ -51,3 +51,65 @@ fn the_timeline_survives_a_restart_but_not_a_restore_or_a_checkpoint() {
     let is_same = |name| Db::open(path(name)).unwrap().timeline().unwrap() == timeline;
     assert_eq!(["store", "restored", "checkpoint"].map(is_same), [true, false, false]);
 }
+
+#[test]
+fn a_copy_refuses_the_positions_of_other_histories_and_continues_its_own() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    let target = Target::open(path("backups").to_str().unwrap()).unwrap();
+    let db = Db::open(path("store")).unwrap();
+    db.put("shared", "").unwrap();
+    let fork = db.position();
+    db.archiver(&target).unwrap().backup(&Progress::default()).unwrap();
+    for name in ["restored", "restored again"] {
+        backup::restore(&target, path(name), &Point::Latest).unwrap();
+    }
+    db.checkpoint(path("checkpoint")).unwrap();
+    let reader = Db::options().read_only(true).open(path("restored")).unwrap();
+    assert_eq!(reader.checkpoint(path("copy of a copy")).unwrap(), fork);
+
+    // Each store makes more commits than the ones before it, and so would pass their positions.
+    let mut others = Vec::new();
+    db.close().unwrap();
+    for name in ["store", "restored", "restored again", "checkpoint", "copy of a copy"] {
+        let db = Db::open(path(name)).unwrap();
+        let feed = db.changes(fork).unwrap();
+        assert_eq!([db.position(), db.snapshot().position(), feed.position()], [fork; 3]);
+
+        let count = 3 * (others.len() + 1);
+        for key in 0..count {
+            db.put(key.to_string(), "").unwrap();
+        }
+        assert_eq!(drain(feed).len(), count);
+        db.close().unwrap();
+
+        let db = Db::open(path(name)).unwrap();
+        assert_eq!(drain(db.changes(fork).unwrap()).len(), count);
+        for other in &others {
+            assert!(matches!(db.changes(*other), Err(Error::ChangesTrimmed { .. })), "{name}");
+        }
+        others.push(db.position());
+    }
+    assert_eq!(reader.catch_up().unwrap(), others[1]);
+}
+
+#[test]
+fn a_restored_store_is_backed_up_and_restored_to_one_of_its_positions() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    let mut db = Db::open(path("first")).unwrap();
+    for name in ["second", "third"] {
+        let target = Target::open(path(&format!("{name} backups")).to_str().unwrap()).unwrap();
+        let mut archiver = db.archiver(&target).unwrap();
+        archiver.backup(&Progress::default()).unwrap();
+        db.put(name, "").unwrap();
+        let position = db.position();
+        db.put("undone", "").unwrap();
+        archiver.archive_log().unwrap();
+
+        backup::restore(&target, path(name), &Point::Index(position.0)).unwrap();
+        db = Db::open(path(name)).unwrap();
+        assert_eq!(db.position(), position);
+    }
+    assert_eq!(crate::keys(db.iter()), "second third");
+}

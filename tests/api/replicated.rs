@@ -423,6 +423,31 @@ fn a_waiting_feed_learns_that_a_snapshot_has_skipped_its_commits() {
 }
 
 #[test]
+fn a_restored_cluster_refuses_the_positions_of_the_commits_that_it_has_lost() {
+    let [old, new] = [Cluster::new(1), Cluster::unfounded(2)];
+    let target = Target::open(old.dir(0).to_str().unwrap()).unwrap();
+    let db = old.open(1);
+    db.put("kept", "").unwrap();
+    db.archiver(&target).unwrap().backup(&Progress::default()).unwrap();
+    db.put("lost", "").unwrap();
+    let saved = db.position();
+    db.close().unwrap();
+
+    replicated::restore(&target, new.dir(1), &Point::Latest).unwrap();
+    let hosts = [1, 2].map(|id| Node::open(new.dir(id), new.options(id)).unwrap());
+    for db in &hosts.each_ref().map(|host| store(host, "default")) {
+        assert!(db.contains_key("kept").unwrap());
+        let feed = db.changes(db.position()).unwrap();
+        for _ in 0..5 {
+            db.put("new", "").unwrap();
+        }
+        assert!(matches!(db.changes(saved), Err(Error::ChangesTrimmed { .. })));
+        assert!(db.contains_key("new").unwrap());
+        assert_eq!(drain(feed).len(), 5);
+    }
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_named_store_is_backed_up_with_the_default_store_and_restored_as_a_new_cluster() {
     let cluster = Cluster::new(1);

@@ -34,6 +34,23 @@ impl Engine {
         wal_options: strandline_wal::Options,
         may_link: bool,
     ) -> Result<Index> {
+        self.checkpoint_then(disk, dir, wal_options, may_link, |_| Ok(()))
+    }
+
+    /// Like [`checkpoint_to`](Engine::checkpoint_to), and calls `finish` with the copy's last index
+    /// before the mark is removed. It may open the copy and change it.
+    ///
+    /// # Errors
+    ///
+    /// Those of `checkpoint_to` and of `finish`.
+    pub fn checkpoint_then(
+        &self,
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        wal_options: strandline_wal::Options,
+        may_link: bool,
+        finish: impl FnOnce(Index) -> Result<()>,
+    ) -> Result<Index> {
         if disk.exists(dir)? && !disk.list(dir)?.is_empty() {
             let reason = format!("the checkpoint directory {} is not empty", dir.display());
             return Err(Error::InvalidOption { reason });
@@ -57,6 +74,7 @@ impl Engine {
         // A store opens only if its WAL continues where its tables end (invariant E6).
         wal.reset(Lsn(checkpoint.index().0 + 1))?;
         wal.close()?;
+        finish(checkpoint.index())?;
 
         remove_name(&*disk, &mark, dir)?;
         disk.sync_dir(dir)?;

@@ -145,8 +145,23 @@ impl Engine {
     ///
     /// If an applied entry is not flushed.
     pub fn close_with_machine_state(&self, machine_state: Vec<u8>) -> Result<()> {
-        let index = self.flushed();
-        assert_eq!(index, self.applied(), "the state is flushed");
+        self.close_at(self.flushed(), machine_state)
+    }
+
+    /// Like [`close_with_machine_state`](Engine::close_with_machine_state), and records that the
+    /// tables have all entries up to `index`. If that skips indexes, the store opens again only once
+    /// its WAL is [reset](Wal::reset) to start after `index`.
+    ///
+    /// # Errors
+    ///
+    /// If the disk fails. The store then has either the old state and index, or the new ones.
+    ///
+    /// # Panics
+    ///
+    /// If an applied entry is not flushed, or is after `index`.
+    pub fn close_at(&self, index: Index, machine_state: Vec<u8>) -> Result<()> {
+        assert_eq!(self.flushed(), self.applied(), "the state is flushed");
+        assert!(index >= self.flushed(), "the flushed index never decreases");
         let edit = Edit { flushed: Some(Flushed { index, machine_state }), ..Edit::default() };
         self.confirm()?;
 

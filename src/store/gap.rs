@@ -1,0 +1,129 @@
+//! Leaves a gap in the positions of a checkpoint or a restored backup.
+//!
+//! Such a copy starts a new history. If it went on counting, its commits would get the positions of
+//! the original's later ones, and a change feed that resumes at one of those would skip commits. The
+//! copy therefore skips a large, random number of log indexes:
+//!
+//! ```text
+//! original:  ... 99 100 101 ... 120
+//! copy:      ... 99 100                 marker  marker + 1 ...
+//! ```
+//!
+//! The WAL of the copy starts after the gap, so the feed refuses 101 to 120 like any position that
+//! was trimmed. The length is random because two copies of one backup are two histories as well.
+//!
+//! The first entry of a local copy is a *marker*, which records the position before the gap. Both
+//! stand for the same state. The copy thus reports position 100 until its first commit, and a feed
+//! can resume there. A restored replica has no marker, because it must start with an empty log.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use strandline_disk::Disk;
+use strandline_engine::{
+    self as engine, Engine, EngineOptions, Entry, EntryHeader, EntryKind, Index,
+};
+use strandline_wal::{Lsn, Wal};
+
+use crate::Position;
+
+/// A gap has `LEN_MIN + id of the copy's WAL % LEN_SPREAD` indexes. A position of another history
+/// is accepted only if it falls among the commits that the WAL retains. With a million of those,
+/// the chance is below one in two million. Positions stay below 2^53, and so exact as floats, for
+/// 4,000 generations of copies.
+pub(crate) const LEN_MIN: u64 = 1 << 32;
+const LEN_SPREAD: u64 = 1 << 41;
+
+/// The kind of store as which a copy will be opened.
+#[derive(Clone, Copy)]
+pub(crate) enum CopyKind {
+    /// A local store, which has the commits up to this position.
+    Local(Position),
+    /// The first replica of a new group.
+    #[cfg(all(feature = "backup", feature = "replicated"))]
+    Replica,
+}
+
+/// Makes the closed copy in `dir` continue after a gap. Its WAL must be empty, and its directory
+/// still marked as incomplete, because it does not open after a crash between these steps.
+pub(crate) fn leave(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    options: EngineOptions,
+    kind: CopyKind,
+) -> engine::Result<()> {
+    let mut options = EngineOptions { background: false, shrink_on_close: false, ..options };
+    options.wal.background = false;
+    let log_dir = options.group.log_dir(dir);
+    let wal_options = options.wal.clone();
+
+    let copy = Engine::open_on_disk(Arc::clone(disk), dir, options)?;
+    let last = Index(copy.applied().0 + LEN_MIN + copy.log().id() % LEN_SPREAD);
+    let (machine_state, marker) = match kind {
+        // The checkpoint of a replica has the state of replication, which a local store refuses.
+        CopyKind::Local(position) => (Vec::new(), Some(encode_marker(position))),
+        #[cfg(all(feature = "backup", feature = "replicated"))]
+        CopyKind::Replica => (copy.machine_state(), None),
+    };
+    copy.close_at(last, machine_state)?;
+
+    let (wal, _) = Wal::open(Arc::clone(disk), &log_dir, wal_options)?;
+    wal.reset(Lsn(last.0 + 1))?;
+    if let Some(marker) = marker {
+        wal.wait(wal.append(&marker)?)?;
+    }
+    Ok(wal.close()?)
+}
+
+/// A marker is a `NOOP` without a term, whose seed is the position before the gap.
+fn encode_marker(before: Position) -> Vec<u8> {
+    EntryHeader { seed: before.0, ..EntryHeader::of_kind(EntryKind::NOOP) }.encode().into()
+}
+
+/// The gap with which the WAL of a local store starts.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Gap {
+    /// Without a gap, both are 0.
+    before: Position,
+    marker: Index,
+}
+
+impl Gap {
+    /// Reads the marker. If it is trimmed or unreadable, the position before the gap is refused.
+    pub(crate) fn find(wal: &Wal) -> Self {
+        let marker = Index(wal.first().0);
+        if marker.0 < LEN_MIN {
+            return Self::default();
+        }
+
+        let payload = wal.read(Lsn(marker.0)).ok().flatten().unwrap_or_default();
+        match Entry::decode(marker, &payload).map(|entry| entry.header) {
+            Ok(EntryHeader { kind: EntryKind::NOOP, term: 0, seed, .. }) => {
+                Self { before: Position(seed), marker }
+            }
+            _ => Self::default(),
+        }
+    }
+
+    /// Returns the position of the state after the entry `index`.
+    pub(crate) fn position(self, index: Index) -> Position {
+        if index == self.marker { self.before } else { Position(index.0) }
+    }
+
+    /// Reverses [`position`](Self::position).
+    pub(crate) fn index(self, position: Position) -> Index {
+        if position == self.before { self.marker } else { Index(position.0) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_marker_has_a_fixed_encoding() {
+        let mut expected = [0; 32];
+        expected[16..18].copy_from_slice(&[2, 1]);
+        assert_eq!(encode_marker(Position(0x0102)), expected);
+    }
+}
