@@ -54,7 +54,7 @@ pub use engine::{
 };
 pub use error::{Error, Result};
 pub use manifest::end::ManifestEnd;
-pub use manifest::inspect_manifest;
+pub use manifest::{inspect_manifest, read_flushed};
 pub use memory::{MemoryBudget, MemoryUsage};
 pub use options::Options;
 pub use recovery::checkpoint::{Checkpoint, CheckpointFile};

@@ -96,7 +96,11 @@ pub(crate) fn table_of_name(name: &str) -> Option<TableId> {
 }
 
 /// Reads the index up to which the tables in `dir` hold all entries. It changes nothing.
-pub(crate) fn read_flushed(disk: &dyn Disk, dir: &Path) -> Result<crate::Index> {
+///
+/// # Errors
+///
+/// If the manifest is missing, corrupt or unreadable.
+pub fn read_flushed(disk: &dyn Disk, dir: &Path) -> Result<crate::Index> {
     Ok(replay_current(disk, dir)?.0.contents.flushed)
 }
 

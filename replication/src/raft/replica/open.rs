@@ -24,8 +24,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_disk::{Disk, admin_program, canary, rename_durably};
-use strandline_engine::{Commit, Engine, Entry, GroupId, Index, StateMachine};
-use strandline_wal::{Recovery, Tail, Wal};
+use strandline_engine::{Commit, Engine, Entry, GroupId, Index, StateMachine, read_flushed};
+use strandline_wal::{Lsn, Recovery, Tail, Wal};
 
 use crate::disk_task::DiskTasks;
 use crate::ids::{DirectoryId, NodeId};
@@ -108,8 +108,9 @@ pub(super) fn open_core(
     // A WAL that does not continue the tables is taken for the remains of a snapshot installation,
     // and is emptied below. That would hide an older copy, so its loss is saved first.
     let mut is_log_outdated = false;
+    let flushed = || read_flushed(&**disk, &options.db.group.state_dir(dir)).ok();
     if let Some(hard) = &mut hard
-        && history.recorded().is_some_and(|point| ends_before(wal_end(&log.0), point))
+        && history.recorded().is_some_and(|point| is_wal_outdated(&log.0, point, flushed))
         && !canary!("raft/outdated-log-discarded")
     {
         hard.save(hard.get().without_log())?;
@@ -164,13 +165,25 @@ fn last_term(log: &Log) -> Term {
     Term(log.term(log.last()).filter(|_| log.last() > 0).unwrap_or(0))
 }
 
-/// The term and the index of the WAL's last entry. The term is unknown if that entry cannot be read.
-fn wal_end(wal: &Wal) -> (Option<Term>, u64) {
-    let last = wal.last();
+/// Whether the WAL is an older copy that lacks the entry at `point`. `flushed` returns the index of
+/// the tables.
+fn is_wal_outdated(wal: &Wal, point: CommitPoint, flushed: impl Fn() -> Option<Index>) -> bool {
+    let last = wal.last().0;
+
+    // Terms rise along the log, so the entry at the point can stand in for an unreadable last one.
+    let term = term_in_wal(wal, last).or_else(|| term_in_wal(wal, point.index));
+    let is_unknown = term.is_none() && (wal.first().0..=last).contains(&point.index);
+
+    // The repair of unreadable entries compares them with the peers' logs. But a WAL that ends before
+    // the tables is emptied instead, so the worst must be assumed.
+    ends_before((term, last), point) || is_unknown && flushed().is_some_and(|index| index.0 > last)
+}
+
+/// The term of an entry, if the WAL has it and it can be read.
+fn term_in_wal(wal: &Wal, index: u64) -> Option<Term> {
     // The first failure may be transient.
-    let payload = wal.read(last).or_else(|_| wal.read(last)).ok().flatten();
-    let entry = payload.as_ref().and_then(|payload| Entry::decode(Index(last.0), payload).ok());
-    (entry.map(|entry| Term(entry.header.term)), last.0)
+    let payload = wal.read(Lsn(index)).or_else(|_| wal.read(Lsn(index))).ok()??;
+    Some(Term(Entry::decode(Index(index), &payload).ok()?.header.term))
 }
 
 /// Whether a log that ends with this term and index is less up to date than one that ends at
