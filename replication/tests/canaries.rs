@@ -53,7 +53,10 @@ fn random(seed: u64) {
 }
 
 fn outdated_log(seed: u64) {
-    common::outdated_files::put_back_a_log_behind_the_tables(seed, false);
+    common::outdated_files::put_back_a_log_behind_the_tables(
+        seed,
+        common::outdated_files::OldLog::Shorter,
+    );
 }
 
 /// The leader has space, but both followers run out of it.

@@ -213,9 +213,10 @@ impl Host for RealHost {
         }
 
         // A witness leads only until a node with data has caught up, and serves nothing.
+        let leader = cluster.replica.established_leader();
         Ok(Leadership {
-            is_leader: status.is_leader && !self.group.is_witness(),
-            leader: status.leader.map(|leader| leader.0),
+            is_leader: leader == Some(cluster.replica.id) && !self.group.is_witness(),
+            leader: leader.map(|leader| NodeId::hosting(leader).0),
             term: cluster.replica.term.0,
         })
     }

@@ -130,6 +130,8 @@ pub(super) struct Driver {
     /// The last large append to each peer, and where it ends in the peer's queue.
     large_appends: BTreeMap<NodeId, (AppendId, usize)>,
     wrong_clocks: WrongClockLog,
+    /// Whether this replica has been elected, and has yet to commit an entry of its term.
+    is_new_leader: bool,
     bytes_sent: u64,
     effects: Effects,
     /// Disconnects when the driver has ended. It is the last field, so it is dropped last.
@@ -183,6 +185,7 @@ impl Driver {
             copies: BTreeMap::new(),
             large_appends: BTreeMap::new(),
             wrong_clocks: WrongClockLog::default(),
+            is_new_leader: false,
             bytes_sent: 0,
             effects: Effects::default(),
             _alive: alive,
@@ -584,6 +587,13 @@ impl Driver {
     }
 
     fn perform_effects(&mut self) {
+        // This precedes all replies, so that a writer finds the leader established.
+        if self.is_new_leader && self.member.replica().has_committed_in_term() {
+            self.is_new_leader = false;
+            lock(&self.mailbox.status).0 = Arc::new(self.member.replica().status());
+            self.mailbox.role_change.notify_waiters();
+        }
+
         let mut effects = std::mem::take(&mut self.effects);
         for change in effects.map_changes.drain(..) {
             self.network.control.step(ControlInput::Suggest(change));
@@ -618,6 +628,7 @@ impl Driver {
                 }
                 lock(&self.mailbox.status).0 = Arc::new(self.member.replica().status());
                 self.mailbox.role_change.notify_waiters();
+                self.is_new_leader = role == Role::Leader;
                 self.announce_leadership((role == Role::Leader).then_some(term));
             }
         }

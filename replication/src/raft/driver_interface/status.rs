@@ -44,6 +44,8 @@ pub struct Status {
     /// The term of that entry, or 0 if it is unknown. On a new leader it is lower than `term` until
     /// the log has accepted the empty entry that starts the term.
     pub last_term: Term,
+    /// Whether an entry of `term` is known to be committed.
+    pub has_committed_in_term: bool,
     /// The last entry that is durable on this replica.
     pub durable: Index,
     /// The first entry that the log still holds.
@@ -86,6 +88,15 @@ pub struct Status {
 }
 
 impl Status {
+    /// The leader, once its term can serve as a fencing token.
+    ///
+    /// No other replica remembers the election of a sole voter. Until its log has an entry of the
+    /// term, an older copy of its hard state would make it lead in the same term again.
+    pub fn established_leader(&self) -> Option<ReplicaId> {
+        let is_alone = |id: &ReplicaId| *id == self.id && self.membership.voters() == [self.id];
+        self.leader.filter(|id| self.has_committed_in_term || !is_alone(id))
+    }
+
     /// The best target for a leadership transfer: the most up-to-date voter that is active and
     /// whose state is intact. Witnesses are excluded, and voters with disk space are preferred.
     pub fn successor(&self) -> Option<&PeerStatus> {

@@ -430,7 +430,7 @@ impl RaftReplica {
     }
 
     /// Whether an entry of the current term is committed.
-    pub(crate) fn has_committed_in_term(&self) -> bool {
+    pub fn has_committed_in_term(&self) -> bool {
         self.core.consensus.has_committed_in_term()
     }
 
@@ -531,6 +531,7 @@ impl RaftReplica {
             applied: apply_tracker.applied(),
             last: Index(log.last()),
             last_term: Term(log.term(log.last()).unwrap_or(0)),
+            has_committed_in_term: consensus.has_committed_in_term(),
             durable: Index(log.durable().min(log.last())),
             first: Index(log.first()),
             recovery_status: self.core.recovery_status(),

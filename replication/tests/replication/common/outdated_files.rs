@@ -9,7 +9,7 @@ use strandline_replication::{
     COMMIT_POINT_FILE, Error, Event, HardState, ReplicaId, stored_commit_point,
 };
 
-use super::{Cluster, DIR, corrupt_state, group_file, remove_files};
+use super::{Cluster, DIR, corrupt_log, corrupt_state, group_file, remove_files};
 
 /// A replica votes, and its file from before that vote is put back. No entry of the new term has
 /// reached its log, so only the watermark shows that it could now vote twice.
@@ -69,9 +69,50 @@ pub fn forget_a_term(seed: u64) {
     assert!(cluster.status(1).term > forgotten, "term {forgotten} is repeated");
 }
 
+/// The only replica is elected, but the first entry of its term hangs. Its files are then put back.
+/// Nothing shows that, so it leads in the same term again.
+pub fn repeat_an_unlogged_term(seed: u64) {
+    let mut cluster = Cluster::of(&[1], seed, |options| options.is_only_replica = true);
+    cluster.elect();
+    cluster.converge();
+    cluster.crash(1, true);
+    let names = ["hard-state", "hard-state.watermark", "log", COMMIT_POINT_FILE];
+    let old: Vec<_> = names.iter().flat_map(|name| copy_files(&cluster, 1, name)).collect();
+
+    cluster.open(1).unwrap();
+    cluster.hangs = 1;
+    cluster.until("it leads again", |cluster| cluster.leader().is_some());
+    let unlogged = cluster.status(1);
+    assert_eq!(unlogged.established_leader(), None);
+
+    cluster.crash(1, true);
+    cluster.hangs = 0;
+    remove_files(cluster.disk(1), "/log/");
+    for (path, bytes) in &old {
+        replace_file(&**cluster.disk(1), path, bytes).unwrap();
+    }
+    cluster.open(1).unwrap();
+    cluster.until("it is established", |cluster| cluster.status(1).established_leader().is_some());
+    assert_eq!(cluster.status(1).term, unlogged.term);
+}
+
+/// How the older copy of a log ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum OldLog {
+    /// Before the commit point.
+    Shorter,
+    /// With uncommitted entries beyond that point.
+    Longer,
+    /// Likewise, but the last entry is corrupt.
+    LongerWithCorruptEnd,
+    /// Likewise, and so is the entry at the point.
+    LongerWithCorruptPoint,
+}
+
 /// The whole log is put back, and the tables reach beyond both it and the commit point, which a
-/// power cut has taken back. With `is_longer`, the copy has uncommitted entries beyond that point.
-pub fn put_back_a_log_behind_the_tables(seed: u64, is_longer: bool) {
+/// power cut has taken back.
+pub fn put_back_a_log_behind_the_tables(seed: u64, kind: OldLog) {
+    let is_longer = kind != OldLog::Shorter;
     let mut cluster = corrupt_state::cluster(seed);
     let victim = cluster.elect();
     cluster.converge();
@@ -83,6 +124,12 @@ pub fn put_back_a_log_behind_the_tables(seed: u64, is_longer: bool) {
     }
     cluster.until("another leader", |cluster| cluster.leader().is_some_and(|id| id != victim));
     let old_last = cluster.status(victim).last;
+    let is_corrupt = matches!(kind, OldLog::LongerWithCorruptEnd | OldLog::LongerWithCorruptPoint);
+    if is_corrupt {
+        // Recovery would find corruption in the active segment, and report a loss for that reason.
+        cluster.replica(victim).engine().log().seal().unwrap();
+        cluster.rounds(5);
+    }
     let old_log = copy_files(&cluster, victim, "log");
 
     cluster.heal();
@@ -91,7 +138,8 @@ pub fn put_back_a_log_behind_the_tables(seed: u64, is_longer: bool) {
     cluster.rounds(5);
     let group = cluster.nodes[&victim].options.db.group;
     let point = stored_commit_point(&**cluster.disk(victim), Path::new(DIR), group);
-    assert_eq!(old_last.0 > point.unwrap().unwrap().index, is_longer);
+    let point = point.unwrap().unwrap().index;
+    assert_eq!(old_last.0 > point, is_longer);
     let old_point = copy_files(&cluster, victim, COMMIT_POINT_FILE);
 
     corrupt_state::fill(&mut cluster);
@@ -100,6 +148,12 @@ pub fn put_back_a_log_behind_the_tables(seed: u64, is_longer: bool) {
     remove_files(cluster.disk(victim), "/log/");
     for (path, bytes) in old_log.iter().chain(&old_point) {
         replace_file(&**cluster.disk(victim), path, bytes).unwrap();
+    }
+    if is_corrupt {
+        corrupt_log::entry(&cluster, victim, old_last.0);
+    }
+    if kind == OldLog::LongerWithCorruptPoint {
+        corrupt_log::entry(&cluster, victim, point);
     }
 
     // Opening empties the log, so a later opening can know of the loss only if it was saved first.

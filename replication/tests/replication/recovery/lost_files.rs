@@ -5,6 +5,7 @@
 //! kills only the process.
 
 use crate::common::corrupt_state::{check_valid, cluster, fill, replaced, tables, write};
+use crate::common::outdated_files::OldLog;
 use crate::common::{Cluster, group_file, remove_files};
 
 /// A table that the leader never reads is corrupt. Only the rejected snapshot reveals it.
@@ -68,9 +69,21 @@ fn a_replica_that_has_forgotten_a_vote_does_not_open() {
 
 #[test]
 fn an_older_log_is_noticed_although_the_tables_cover_the_commit_point() {
-    for is_longer in [false, true] {
-        crate::common::outdated_files::put_back_a_log_behind_the_tables(66, is_longer);
+    for kind in [OldLog::Shorter, OldLog::Longer] {
+        crate::common::outdated_files::put_back_a_log_behind_the_tables(66, kind);
     }
+}
+
+#[test]
+fn an_older_and_longer_log_is_noticed_although_its_last_entry_is_corrupt() {
+    for kind in [OldLog::LongerWithCorruptEnd, OldLog::LongerWithCorruptPoint] {
+        crate::common::outdated_files::put_back_a_log_behind_the_tables(66, kind);
+    }
+}
+
+#[test]
+fn the_only_replica_is_no_established_leader_in_a_term_that_it_could_repeat() {
+    crate::common::outdated_files::repeat_an_unlogged_term(68);
 }
 
 #[test]
