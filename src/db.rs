@@ -18,8 +18,7 @@ use crate::handles::closure;
 use crate::handles::retry::{transact, transact_async};
 use crate::handles::schemas;
 use crate::keys::layout::{Layout, TypeNames};
-use crate::read_only;
-use crate::store::cleaning::erase;
+use crate::store::cleaning::{erase, purge};
 use crate::store::gap::{self, CopyKind};
 use crate::store::journal::PageCache;
 use crate::store::log::Log;
@@ -193,9 +192,10 @@ impl Db {
     /// Like [`typed_keyspace`](Db::typed_keyspace), for a keyspace whose keys can have a time to
     /// live. It keeps that property however it is opened later.
     ///
-    /// A key is invisible once its time has passed by the system clock, which in a replicated store
-    /// is the leader's. The store then deletes it in the background, normally within a second, and
-    /// the change feed reports that. Keys are limited to 9 bytes less than usual, and values to 8.
+    /// A key is invisible once its time has passed by the system clock, or in a replicated store by
+    /// those of a majority. The store then deletes it in the background, normally within a second,
+    /// and the change feed reports that. A key that a read has found expired stays expired, even if
+    /// the clock is set back. Keys are limited to 9 bytes less than usual, and values to 8.
     ///
     /// ```
     /// use std::time::Duration;
@@ -215,9 +215,9 @@ impl Db {
     ///
     /// # Limitations
     ///
-    /// - If the clock is set back, an expired key that is not deleted yet becomes visible again.
-    ///   `Statistics::clock_set_back` shows the step, unless it happened while the store was
-    ///   closed. To notice that, every read would have to save its time on disk.
+    /// - A key that was found expired can return if the clock is set back before its deletion, and
+    ///   the read could not record that: the power was cut, the store is read-only, or most clocks
+    ///   of several nodes were ahead.
     /// - Listing the keys of such a keyspace also reads their values, which hold the deadlines.
     /// - Deleting a key leaves small rows in the index of deadlines, because a deletion reads
     ///   nothing. Some of them stay until the key would have expired, or until `compact_range(..)`.
@@ -549,7 +549,7 @@ impl Db {
     ///   copy has the same keyspaces and at least as many commits as the reader has seen. Such a
     ///   copy has the identity of the original.
     pub fn catch_up(&self) -> Result<Position> {
-        self.store().catch_up_with_files(read_only::recover)?;
+        self.store().catch_up_with_files()?;
         Ok(self.position())
     }
 
@@ -638,8 +638,8 @@ impl Db {
     /// its only one. Call this once, on any node. The effect is durable and reaches all replicas.
     ///
     /// Later commands can then have earlier times than those before the call. Deadlines and other
-    /// times that were stored meanwhile stay as they are, and expired keys that are not deleted yet
-    /// return.
+    /// times that were stored meanwhile stay as they are. A key that had expired only by the wrong
+    /// time, and is not deleted yet, [can return](Db::expiring_keyspace).
     ///
     /// ```
     /// # use std::time::{Duration, SystemTime};
@@ -656,7 +656,9 @@ impl Db {
     /// [`Error::NestedTransaction`] inside a command. Otherwise as for a write to a
     /// [`Keyspace`](Keyspace#errors). It is safe to call this again after any error.
     pub fn reset_time(&self) -> Result<()> {
-        self.store().writer()?.reset_time()
+        let writer = self.store().writer()?;
+        writer.reset_time()?;
+        purge::follow_clock(&writer)
     }
 
     /// Writes a consistent, durable copy of the store to the directory `path`, which can then be

@@ -163,8 +163,12 @@ impl Options {
     ///
     /// Any number of readers can share a directory with each other and with its writer. A reader
     /// sees every write that was acknowledged before it was opened, and later ones after
-    /// [`Db::catch_up`]. Until then, the files that it has open keep their space on the disk. Its
-    /// keys still expire by the system clock, even if the writer has renewed them meanwhile.
+    /// [`Db::catch_up`]. Until then, the files that it has open keep their space on the disk.
+    ///
+    /// If a key's time to live has ended since then, the reader first looks in the writer's files
+    /// for a renewal. That blocks like `catch_up`, also in an async read, but changes no other
+    /// read. If the writer has also changed the key's value, the read fails with
+    /// [`Error::Unavailable`] until you catch up.
     ///
     /// A reader holds its tables open, so that it can read them after the writer has removed them.
     /// It uses up to a quarter of the process's file descriptors for that, and at most 8,192. After

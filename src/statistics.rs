@@ -31,10 +31,9 @@ pub struct Statistics {
     /// Whether that recovery has discarded invalid data at the end of the WAL. Usually the crash
     /// had interrupted a write, but the last acknowledged writes look the same if they are corrupt.
     pub has_suspect_tail: bool,
-    /// The largest step back of the clock by which keys expire. Keys that had expired within that
-    /// span, and were not deleted yet, were visible again. A store that runs commands does not follow
-    /// such a step. For it, this is also the span by which [its time](crate::Transaction::now) is
-    /// ahead of the clock, if that is a second or more.
+    /// The largest step back of the clock by which keys expire. A store that runs commands does not
+    /// follow such a step. For it, this is also the span by which
+    /// [its time](crate::Transaction::now) is ahead of the clock, if that is a second or more.
     ///
     /// In a replicated store, that clock is the time of a majority of the voters. A node that has
     /// just started uses its own clock until it has learned that time, which can show as a step.

@@ -178,7 +178,7 @@ impl Batch {
         value: impl AsValue<V>,
         ttl: Duration,
     ) -> Result<()> {
-        let deadline = Deadline::after(self.store.now_ms(), ttl);
+        let deadline = self.store.deadline(ttl, || self.store.now_ms())?;
         self.write(keyspace, Edit::Put(key.to_key()?, &value.to_value()?, Some(deadline)))
     }
 

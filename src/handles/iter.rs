@@ -16,6 +16,7 @@ use crate::keys::losses::Losses;
 use crate::keys::overlay::{Content, Merge, Row};
 use crate::keys::range::Bounds;
 use crate::store::Lifecycle;
+use crate::store::expiry::ScanExpiry;
 use crate::{Bytes, Error, KeyType, Result, ValueType};
 
 /// An iterator over keys and values in key order. Use [`rev`](Iterator::rev) or
@@ -52,8 +53,7 @@ pub(crate) struct Scan {
     pub merge: Merge,
     /// Set in a transaction, whose commit is validated against the keys that the scan has passed.
     pub recorder: Option<ScanRecorder>,
-    /// The time by which keys count as expired.
-    pub now_ms: u64,
+    pub expiry: ScanExpiry,
     pub keyspace: KeyspaceId,
     /// Remembers the stored fields that decoding has ignored, so that no later move erases them.
     pub losses: Arc<Losses>,
@@ -110,7 +110,8 @@ impl Scan {
         if !layout.expires() {
             return Ok(ControlFlow::Break(Some((key, content))));
         }
-        let Some((deadline, value)) = layout.live(content.into_value(), self.now_ms)? else {
+        let live = self.expiry.live((self.keyspace, layout), &key, content.into_value())?;
+        let Some((deadline, value)) = live else {
             return Ok(ControlFlow::Continue(()));
         };
 

@@ -13,6 +13,7 @@ use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::store::cold_reads::Lookups;
+use crate::store::expiry::{ReadTime, ScanExpiry};
 use crate::store::write::is_internal;
 use crate::{
     AsKey, AsPrefix, Db, Error, Iter, KeyRange, KeyType, Keyspace, Position, Readable, Result,
@@ -41,7 +42,7 @@ use crate::{
 pub struct Snapshot {
     view: Result<Arc<engine::View>>,
     store: Arc<Store>,
-    now_ms: u64,
+    time: ReadTime,
 }
 
 impl std::fmt::Debug for Snapshot {
@@ -52,9 +53,9 @@ impl std::fmt::Debug for Snapshot {
 
 impl Snapshot {
     pub(crate) fn new(store: Arc<Store>, view: Result<Arc<engine::View>>) -> Self {
-        let now_ms = store.now_ms();
+        let time = store.read_time(view.as_deref().ok());
         store.lifecycle().show_read();
-        Self { view, now_ms, store }
+        Self { view, time, store }
     }
 
     pub(crate) async fn new_async(store: &Arc<Store>) -> Self {
@@ -138,8 +139,8 @@ impl Snapshot {
         &self.store
     }
 
-    pub(super) fn now_ms(&self) -> u64 {
-        self.now_ms
+    pub(super) fn time(&self) -> ReadTime {
+        self.time
     }
 
     pub(super) fn engine_view(&self) -> Result<&engine::View> {
@@ -185,6 +186,7 @@ impl Snapshot {
         let view = Arc::clone(self.source(keyspace)?);
         let merge = Merge::new(Layered { view, overlay: Overlay::default() }, keyspace, bounds);
         let losses = Arc::clone(self.store().losses());
-        Ok(Scan { merge, recorder: None, now_ms: self.now_ms, keyspace, losses })
+        let expiry = ScanExpiry::new(&self.store, self.time);
+        Ok(Scan { merge, recorder: None, expiry, keyspace, losses })
     }
 }

@@ -30,6 +30,7 @@ use crate::keys::overlay::{Layered, Merge, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::store::cold_reads::Lookups;
+use crate::store::expiry::{ReadTime, ScanExpiry};
 #[cfg(feature = "replicated")]
 use crate::store::replicated_log::proof;
 #[cfg(feature = "typed")]
@@ -99,7 +100,7 @@ pub struct Transaction {
     workspace: Arc<Mutex<Workspace>>,
     batch: Batch,
     savepoints: Vec<Savepoint>,
-    now_ms: u64,
+    time: ReadTime,
     /// The term, if this is the transaction of a command.
     term: Option<u64>,
 }
@@ -179,7 +180,7 @@ pub(super) struct SharedReads {
     snapshot: Layered,
     is_speculative: bool,
     workspace: Arc<Mutex<Workspace>>,
-    now_ms: u64,
+    time: ReadTime,
 }
 
 /// The state that a transaction shares with its iterators.
@@ -251,15 +252,15 @@ impl Transaction {
             snapshot: open.snapshot.clone(),
             is_speculative: open.is_speculative,
             workspace: Arc::clone(&self.workspace),
-            now_ms: self.now_ms,
+            time: self.time,
         })
     }
 
     /// Returns a transaction whose reads are those of the one that has shared `reads`. It must not
     /// be written or committed.
     pub(super) fn joining(store: &Arc<Store>, reads: SharedReads) -> Self {
-        let SharedReads { snapshot, is_speculative, workspace, now_ms } = reads;
-        let mut new = Self { workspace, now_ms, ..Self::of(store, Ok((snapshot, NOT_IN_HISTORY))) };
+        let SharedReads { snapshot, is_speculative, workspace, time } = reads;
+        let mut new = Self { workspace, time, ..Self::of(store, Ok((snapshot, NOT_IN_HISTORY))) };
         if let Ok(open) = &mut new.open {
             open.is_speculative = is_speculative;
         }
@@ -287,6 +288,7 @@ impl Transaction {
     pub(super) fn of(store: &Arc<Store>, begun: Result<(Layered, u64)>) -> Self {
         let writes = begun.as_ref().map(|(snapshot, _)| snapshot.overlay.clone());
         let workspace = Workspace { writes: writes.unwrap_or_default(), ..Workspace::default() };
+        let time = store.read_time(begun.as_ref().ok().map(|(snapshot, _)| &*snapshot.view));
 
         let open = begun.map(|(snapshot, sequence)| OpenSnapshot {
             snapshot,
@@ -300,7 +302,7 @@ impl Transaction {
             workspace: Arc::new(workspace.into()),
             batch,
             savepoints: Vec::new(),
-            now_ms: store.now_ms(),
+            time,
             term: None,
         }
     }
@@ -310,7 +312,8 @@ impl Transaction {
     #[cfg(feature = "typed")]
     pub(crate) fn of_command(store: &Arc<Store>, context: Context) -> Self {
         let Context { state, now_ms, term, progress, .. } = context;
-        let tx = Self { now_ms, term: Some(term), ..Self::of(store, Ok((state, NOT_IN_HISTORY))) };
+        let time = ReadTime { now_ms, current_ms: 0 };
+        let tx = Self { time, term: Some(term), ..Self::of(store, Ok((state, NOT_IN_HISTORY))) };
         lock(&tx.workspace).progress = progress;
         tx
     }
@@ -369,7 +372,7 @@ impl Transaction {
     /// - A local store does not save that time, so it follows a clock that was set back while the
     ///   store was closed.
     pub fn now(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + Duration::from_millis(self.now_ms)
+        SystemTime::UNIX_EPOCH + Duration::from_millis(self.time.now_ms)
     }
 
     /// Returns a new random number with each call. It is not meant for cryptography.
@@ -476,7 +479,7 @@ impl Transaction {
         value: impl AsValue<V>,
         ttl: Duration,
     ) -> Result<()> {
-        let deadline = Deadline::after(self.now_ms, ttl);
+        let deadline = self.store().deadline(ttl, || self.time.now_ms)?;
         let key = key.to_key()?;
         self.write(keyspace, Edit::Put(key.clone(), &value.to_value()?, Some(deadline)))?;
 
@@ -659,8 +662,8 @@ impl Transaction {
         self.batch.store()
     }
 
-    pub(super) fn now_ms(&self) -> u64 {
-        self.now_ms
+    pub(super) fn time(&self) -> ReadTime {
+        self.time
     }
 
     pub(super) fn engine_view(&self) -> Result<&strandline_engine::View> {
@@ -778,7 +781,8 @@ impl Transaction {
         let rollbacks = lock(&workspace).rollbacks;
         let recorder = ScanRecorder { workspace, keyspace, bounds, slots: [None; 2], rollbacks };
         let losses = Arc::clone(self.store().losses());
-        Ok(Scan { merge, recorder: Some(recorder), now_ms: self.now_ms, keyspace, losses })
+        let expiry = ScanExpiry::new(self.store(), self.time);
+        Ok(Scan { merge, recorder: Some(recorder), expiry, keyspace, losses })
     }
 }
 

@@ -14,6 +14,7 @@ use super::closure;
 use super::iter::Scan;
 use crate::keys::layout::Deadline;
 use crate::keys::range::Bounds;
+use crate::store::expiry::ReadTime;
 use crate::{
     AsKey, AsPrefix, AsyncIter, Bytes, Cursor, Iter, KeyRange, KeyType, Keyspace, Result, Snapshot,
     Transaction, Value, ValueType,
@@ -72,7 +73,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
             Source::Transaction(tx) => tx.rows(id, &keys)?,
         };
         view.check_binding()?;
-        view.decode_all(&keys, rows, view.now_ms())
+        view.decode_all(&keys, rows, view.time())
     }
 
     /// Returns whether `key` exists. Like [`Iter::keys`], this does not read a large value.
@@ -212,8 +213,8 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         let view = self.within(&joined);
         let keys = [view.keyspace.layout().row_key(key.to_key()?)];
         let mut rows = [None];
-        let now_ms = view.rows_async(&keys, Wanted::Value, &mut rows).await?;
-        view.decode(view.live(view.id()?, &keys[0], rows[0].take(), now_ms)?)
+        let time = view.rows_async(&keys, Wanted::Value, &mut rows).await?;
+        view.decode(view.live(view.id()?, &keys[0], rows[0].take(), time)?)
     }
 
     /// Like [`multi_get`](Readable::multi_get), but does not block. See
@@ -223,8 +224,8 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         let view = self.within(&joined);
         let keys = view.row_keys(keys)?;
         let mut rows = vec![None; keys.len()];
-        let now_ms = view.rows_async(&keys, Wanted::Value, &mut rows).await?;
-        view.decode_all(&keys, rows, now_ms)
+        let time = view.rows_async(&keys, Wanted::Value, &mut rows).await?;
+        view.decode_all(&keys, rows, time)
     }
 
     /// Like [`contains_key`](Readable::contains_key), but does not block. See
@@ -238,8 +239,8 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         let view = self.within(&joined);
         let keys = [layout.row_key(key.to_key()?)];
         let mut rows = [None];
-        let now_ms = view.rows_async(&keys, wanted, &mut rows).await?;
-        Ok(view.live(view.id()?, &keys[0], rows[0].take(), now_ms)?.is_some())
+        let time = view.rows_async(&keys, wanted, &mut rows).await?;
+        Ok(view.live(view.id()?, &keys[0], rows[0].take(), time)?.is_some())
     }
 
     /// Like [`iter`](Readable::iter), but does not block on the disk or the network. See
@@ -275,7 +276,7 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         keys: &[Cow<'_, [u8]>],
         wanted: Wanted,
         rows: &mut [Option<Value>],
-    ) -> Result<u64> {
+    ) -> Result<ReadTime> {
         let id = self.id()?;
         let latest;
         let snapshot = match self.source {
@@ -286,11 +287,11 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
             Source::Snapshot(snapshot) => snapshot,
             Source::Transaction(tx) => {
                 tx.rows_async(id, keys, wanted, rows).await?;
-                return self.check_binding().map(|()| tx.now_ms());
+                return self.check_binding().map(|()| tx.time());
             }
         };
         snapshot.rows_async(id, keys, wanted, rows).await?;
-        snapshot.view(self.keyspace).check_binding().map(|()| snapshot.now_ms())
+        snapshot.view(self.keyspace).check_binding().map(|()| snapshot.time())
     }
 
     /// Returns the transaction that takes this read over, if it is a plain one in the closure of
@@ -317,11 +318,11 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         &self,
         row_keys: &[Cow<'_, [u8]>],
         rows: Vec<Option<Value>>,
-        now_ms: u64,
+        time: ReadTime,
     ) -> Result<Vec<Option<V::Owned>>> {
         let id = self.id()?;
         let pairs = row_keys.iter().zip(rows);
-        pairs.map(|(key, row)| self.decode(self.live(id, key, row, now_ms)?)).collect()
+        pairs.map(|(key, row)| self.decode(self.live(id, key, row, time)?)).collect()
     }
 
     fn id(&self) -> Result<KeyspaceId> {
@@ -346,13 +347,13 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         Snapshot::new(Arc::clone(store), store.view())
     }
 
-    fn now_ms(&self) -> u64 {
+    fn time(&self) -> ReadTime {
         match self.source {
             // A plain `get` should not have to read the clock.
-            _ if !self.keyspace.layout().expires() => 0,
-            Source::Latest => self.keyspace.store().now_ms(),
-            Source::Snapshot(snapshot) => snapshot.now_ms(),
-            Source::Transaction(tx) => tx.now_ms(),
+            _ if !self.keyspace.layout().expires() => ReadTime { now_ms: 0, current_ms: 0 },
+            Source::Latest => self.keyspace.store().read_time(None),
+            Source::Snapshot(snapshot) => snapshot.time(),
+            Source::Transaction(tx) => tx.time(),
         }
     }
 
@@ -367,7 +368,7 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
             Source::Transaction(tx) => tx.row(id, &key)?,
         };
         self.check_binding()?;
-        self.live(id, &key, row, self.now_ms())
+        self.live(id, &key, row, self.time())
     }
 
     /// Returns a row's deadline and value, unless it is missing or has expired. A transaction
@@ -377,9 +378,11 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         id: KeyspaceId,
         row_key: &[u8],
         row: Option<Value>,
-        now_ms: u64,
+        time: ReadTime,
     ) -> Result<Option<(Deadline, Value)>> {
-        let entry = row.map_or(Ok(None), |row| self.keyspace.layout().live(row, now_ms))?;
+        let Some(row) = row else { return Ok(None) };
+        let store = || Some(&**self.keyspace.store());
+        let entry = time.live(store, (id, self.keyspace.layout()), row_key, row)?;
         if let (Source::Transaction(tx), Some((deadline, _))) = (self.source, &entry)
             && *deadline != Deadline::NEVER
         {

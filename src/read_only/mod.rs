@@ -23,10 +23,10 @@ use std::sync::Arc;
 use strandline_disk::{Disk, io_error};
 use strandline_engine as engine;
 
-use crate::store::catch_up::{Descriptors, Progress, Tail};
+use crate::store::catch_up::{Descriptors, Files, Tail};
 use crate::store::journal::{self, PageCache};
 use crate::store::log::Log;
-use crate::store::{Store, recover_local};
+use crate::store::{Store, clock, recover_local};
 use crate::{Error, Options, Result};
 use disk::CopyOnWrite;
 
@@ -54,15 +54,16 @@ pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Resul
         options.engine.group = group;
     }
 
+    let began = if options.is_simulated { disk.now() } else { clock::since_epoch() };
     let descriptors = Descriptors::default();
     let (engine, tail) = recover(&disk, path, &options, &descriptors)?;
     let store = Store::new(engine, Log::ReadOnly, disk, path, &options)?;
-    Ok(store.with_progress(Progress { tail, descriptors }))
+    Ok(store.following(Files { recover, descriptors }, tail, began.as_millis() as u64))
 }
 
 /// Returns an engine with every write that was acknowledged before the call, and the place from
 /// which it can catch up.
-pub(crate) fn recover(
+fn recover(
     real: &Arc<dyn Disk>,
     path: &Path,
     options: &Options,

@@ -87,7 +87,9 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
         };
         match restore.group(archive, point, EngineOptions::default(), machine, &progress) {
             Ok(store) => stores.push(store),
-            Err(Error::NoBackup(_)) if layout.is_some() && begins_after(archive, point)? => continue,
+            Err(Error::NoBackup(_)) if layout.is_some() && begins_after(archive, point)? => {
+                continue;
+            }
             Err(error) => return Err(error),
         }
         let options = EngineOptions { group: archive.group(), ..EngineOptions::default() };

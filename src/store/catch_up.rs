@@ -20,6 +20,7 @@ use strandline_engine::{Entry, EntryKind, Index, KeyspaceCommand, ManifestEnd};
 use strandline_wal::Follower;
 
 use super::journal::tail::JournalTail;
+use crate::{Options, Result};
 
 /// The most bytes that a reader adds to its WAL, which is in memory, before it recovers again.
 const APPENDED_LEN_MAX: usize = 64 << 20;
@@ -31,11 +32,13 @@ const PADDING_LEN: usize = 4 << 10;
 /// the number of descriptors.
 pub(crate) type Descriptors = Arc<Mutex<Vec<Weak<dyn File>>>>;
 
-/// The state that a reader keeps between two calls of `catch_up`.
-#[derive(Default)]
-pub(crate) struct Progress {
-    /// `None` if the reader has to recover again.
-    pub tail: Option<Tail>,
+/// Returns an engine with every write that was acknowledged before the call, and its tail.
+type Recover =
+    fn(&Arc<dyn Disk>, &Path, &Options, &Descriptors) -> Result<(engine::Engine, Option<Tail>)>;
+
+/// The means by which a reader recovers from its writer's files again.
+pub(crate) struct Files {
+    pub recover: Recover,
     pub descriptors: Descriptors,
 }
 

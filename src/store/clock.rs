@@ -1,17 +1,21 @@
-//! Notices when the clock by which keys expire is set back, which can make expired keys visible
-//! again. `Store::now_ms` passes each reading through here, and `Statistics::clock_set_back`
-//! reports the largest step.
+//! Notices when the clock by which keys expire is set back. `Store::now_ms` passes each reading
+//! through here, and `Statistics::clock_set_back` reports the largest step.
 //!
-//! The store still follows such a clock. If it kept the later time, a clock that was a year ahead
-//! for a moment would stop all expiry for that year.
+//! The store follows such a clock, once it has deleted the keys that it has
+//! [seen as expired](super::seen_expired).
 //!
 //! The exception is a store that has run commands. Their time must never run backwards, and must
 //! agree with expiry, so such a store has a [`TimeFloor`]. Only `Db::reset_time` lowers it.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::store::write::waiting;
+
+/// Returns the time of the wall clock.
+pub(crate) fn since_epoch() -> Duration {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
+}
 
 /// A lower bound for the store's time, which each command raises to its own time.
 ///

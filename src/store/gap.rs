@@ -1,8 +1,8 @@
 //! Leaves a gap in the positions of a checkpoint or a restored backup.
 //!
 //! Such a copy starts a new history. If it went on counting, its commits would get the positions of
-//! the original's later ones, and a change feed that resumes at one of those would skip commits. The
-//! copy therefore skips a large, random number of log indexes:
+//! the original's later ones, and a change feed that resumes at one of those would skip commits.
+//! The copy therefore skips a large, random number of log indexes:
 //!
 //! ```text
 //! original:  ... 99 100 101 ... 120

@@ -7,11 +7,12 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use strandline_engine as engine;
 use strandline_engine::{Engine, Index};
 
+use super::clock;
 use super::journal::Journal;
 use super::listeners::Listeners;
 #[cfg(feature = "replicated")]
@@ -123,7 +124,7 @@ impl Log {
         match self {
             #[cfg(feature = "replicated")]
             Self::Replicated(replica) => replica.host().now_ms(),
-            _ => SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64),
+            _ => clock::since_epoch().as_millis() as u64,
         }
     }
 
@@ -136,6 +137,47 @@ impl Log {
                 replica.host().real().is_none_or(|host| host.group().knows_time())
             }
             _ => true,
+        }
+    }
+
+    /// Returns by how much the time may be ahead of the one that a majority of the clocks has
+    /// reached. Call it before reading the time, which may be corrected in between.
+    pub(super) fn unconfirmed_ms(&self) -> u64 {
+        match self {
+            #[cfg(feature = "replicated")]
+            Self::Replicated(replica) => replica.host().time_uncertainty().ahead_ms,
+            _ => 0,
+        }
+    }
+
+    /// Returns the span that must be added to the time, so that a key lives for at least `ttl`.
+    /// Call it before reading the time.
+    pub(super) fn time_to_live(&self, ttl: Duration) -> Result<Duration> {
+        match self {
+            #[cfg(feature = "replicated")]
+            Self::Replicated(replica) => replica.time_to_live(ttl),
+            _ => Ok(ttl),
+        }
+    }
+
+    /// Returns whether no other process writes to the store.
+    pub(super) fn is_only_writer(&self) -> bool {
+        match self {
+            #[cfg(feature = "replicated")]
+            Self::Replicated(replica) => {
+                let map = replica.host().real().and_then(|host| host.node().map());
+                map.is_some_and(|map| map.nodes.len() == 1)
+            }
+            _ => self.is_local(),
+        }
+    }
+
+    /// Returns the group of a replica that runs on a real node.
+    pub(super) fn group(&self) -> Option<engine::GroupId> {
+        match self {
+            #[cfg(feature = "replicated")]
+            Self::Replicated(replica) => replica.host().real().map(|host| host.group().id()),
+            _ => None,
         }
     }
 

@@ -21,6 +21,7 @@
 //! | [`cleaning`] | deletes expired and abandoned data |
 //! | [`catch_up`] | lets a read-only store follow the writer in another process |
 //! | [`clock`] | notices when the clock is set back, and keeps the time of commands from following it |
+//! | [`expiry`] | decides whether a key that a read has found has expired |
 //! | [`gap`] | keeps a checkpoint or a restored backup from using the positions of its original |
 //! | [`fork`] | keeps a forked child away from the store |
 
@@ -29,13 +30,16 @@ pub(crate) mod catch_up;
 pub(crate) mod cleaning;
 pub(crate) mod clock;
 pub(crate) mod cold_reads;
+pub(crate) mod expiry;
 pub(crate) mod gap;
 pub(crate) mod journal;
 mod listeners;
 pub(crate) mod log;
 mod queue;
+mod renewals;
 #[cfg(feature = "replicated")]
 pub(crate) mod replicated_log;
+mod seen_expired;
 pub(crate) mod write;
 
 use std::borrow::Cow;
@@ -50,17 +54,20 @@ use strandline_disk::pool::Job;
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read, View};
 
-use self::catch_up::{Descriptors, Progress, Tail};
+use self::catch_up::{Files, Tail};
 use self::cleaning::purge;
 use self::clock::ClockWatch;
 use self::cold_reads::{ColdReads, Lookups};
+use self::expiry::ReadTime;
 use self::gap::Gap;
 use self::journal::{Journal, PageCache};
 use self::log::Log;
 use self::queue::Queue;
+use self::renewals::{Ahead, Lapsed, Renewals};
 use self::write::binding::Binding;
 use self::write::writer::Writer;
 use self::write::{Action, Write, lock, waiting};
+use crate::keys::layout::Deadline;
 use crate::keys::losses::Losses;
 use crate::{Durability, Error, Options, Position, Result, Value};
 
@@ -120,7 +127,11 @@ enum Access {
     Reading {
         writer: Arc<Mutex<Arc<Writer>>>,
         options: Box<Options>,
-        progress: Box<Mutex<Progress>>,
+        /// `None` if the reader has to recover again.
+        tail: Box<Mutex<Option<Tail>>>,
+        /// Set as soon as the store is opened.
+        files: Option<Files>,
+        renewals: Arc<Renewals>,
     },
 }
 
@@ -140,11 +151,18 @@ impl Store {
         #[cfg(feature = "simulation")]
         let lifecycle = log.replica().and_then(Lifecycle::in_cluster_test).unwrap_or(lifecycle);
 
-        let writer = Arc::new(Writer::new(engine, log, &disk, options)?);
+        let writer =
+            Arc::new(Writer::new(engine, log, &disk, options)?.in_dir(&disk, dir, options));
         let access = if options.is_read_only {
             let options = Box::new(options.clone());
-            Access::Reading { writer: Arc::new(writer.into()), options, progress: Box::default() }
+            let writer = Arc::new(writer.into());
+            let renewals = Arc::default();
+            Access::Reading { writer, options, tail: Box::default(), files: None, renewals }
         } else {
+            // A replica has no leader yet, so it leaves this to the job. That also retries it.
+            if writer.log().is_local() {
+                let _ = purge::follow_clock(&writer);
+            }
             let purger = options.engine.background.then(|| purge::start(&writer)).transpose()?;
             Access::Writing {
                 queue: Arc::new(Queue::new(Arc::clone(&writer))),
@@ -247,10 +265,14 @@ impl Store {
         }
     }
 
-    /// Tells a read-only store at which place in the writer's files it continues to catch up.
-    pub(crate) fn with_progress(self, new: Progress) -> Self {
-        if let Access::Reading { progress, .. } = &self.access {
-            *lock(progress) = new;
+    /// Tells a read-only store how it continues to catch up. It has all writes from before
+    /// `current_ms`.
+    pub(crate) fn following(mut self, of: Files, from: Option<Tail>, current_ms: u64) -> Self {
+        let applied = self.applied();
+        if let Access::Reading { tail, files, renewals, .. } = &mut self.access {
+            *lock(tail) = from;
+            *files = Some(of);
+            renewals.note_caught_up(applied, current_ms);
         }
         self
     }
@@ -258,51 +280,75 @@ impl Store {
     /// Gives a read-only store every write that its writer has acknowledged before the call.
     ///
     /// It first tries to apply only the new log entries. If that is not possible, as after a flush
-    /// or a compaction, it replaces its engine by the one that `recover` opens.
-    pub(crate) fn catch_up_with_files(
-        &self,
-        recover: impl FnOnce(
-            &Arc<dyn Disk>,
-            &Path,
-            &Options,
-            &Descriptors,
-        ) -> Result<(engine::Engine, Option<Tail>)>,
-    ) -> Result<()> {
+    /// or a compaction, it replaces its engine by a newly recovered one.
+    pub(crate) fn catch_up_with_files(&self) -> Result<()> {
         self.lifecycle.check()?;
-        let Access::Reading { writer, options, progress } = &self.access else { return Ok(()) };
+        let Access::Reading { writer, options, tail, files: Some(files), renewals } = &self.access
+        else {
+            return Ok(());
+        };
 
         // The lock is held to the end. Otherwise, of two concurrent calls, the slower one could
         // replace a newer engine by an older one.
-        let mut progress = lock(progress);
+        let mut tail = lock(tail);
         let current = self.writer_unchecked();
+        let began_ms = current.wall_ms();
 
         // A tail that has failed may have consumed entries, so it is never used again.
-        let tail = progress.tail.take();
-        progress.tail = tail.and_then(|tail| tail.follow(&*self.disk, &self.dir, current.engine()));
-        if progress.tail.is_some() {
-            current.listeners().notify();
-            return Ok(());
+        *tail = tail.take().and_then(|tail| tail.follow(&*self.disk, &self.dir, current.engine()));
+        if tail.is_some() {
+            current.load_seen_expired();
+        } else {
+            let (engine, new_tail) = self.recover_after(current.engine(), options, files)?;
+            let new = Writer::new(engine, Log::ReadOnly, &self.disk, options)?;
+            *tail = new_tail;
+            *lock(writer) = Arc::new(new.in_dir(&self.disk, &self.dir, options));
+            renewals.release();
         }
+        renewals.note_caught_up(self.applied(), began_ms);
 
-        let mut options = Options::clone(options);
+        // Change feeds are waiting on this writer, and must move on if it was replaced.
+        current.listeners().notify();
+        Ok(())
+    }
 
-        // The new engine reuses the tables that the old one has open.
-        options.engine.engine.predecessor = current.engine().as_predecessor();
-        let (engine, tail) = recover(&self.disk, &self.dir, &options, &progress.descriptors)?;
-        if !continues(&engine, current.engine(), &options) {
+    /// Recovers a later state of a read-only store than `old`, whose open tables it reuses.
+    fn recover_after(
+        &self,
+        old: &engine::Engine,
+        options: &Options,
+        files: &Files,
+    ) -> Result<(engine::Engine, Option<Tail>)> {
+        let mut options = options.clone();
+        options.engine.engine.predecessor = old.as_predecessor();
+        let (engine, tail) = (files.recover)(&self.disk, &self.dir, &options, &files.descriptors)?;
+        if !continues(&engine, old, &options) {
             let expected = "the store that this reader has opened".into();
             let found = "another store, or an older copy; open it again".into();
             let path = self.dir.clone();
             return Err(strandline_wal::Error::Foreign { path, expected, found }.into());
         }
+        Ok((engine, tail))
+    }
 
-        let new = Arc::new(Writer::new(engine, Log::ReadOnly, &self.disk, &options)?);
-        progress.tail = tail;
-        let old = std::mem::replace(&mut *lock(writer), new);
+    /// Handles a row whose deadline has passed by `now_ms`. Returns it only if it was renewed.
+    fn confirm_expiry(&self, row: Lapsed<'_>, now_ms: u64) -> Result<Option<(Deadline, Value)>> {
+        let writer = self.writer_unchecked();
+        let Access::Reading { options, files: Some(files), renewals, .. } = &self.access else {
+            writer.note_expired(row.deadline);
+            return Ok(None);
+        };
 
-        // Change feeds are waiting on the old writer, and must move to the new one.
-        old.listeners().notify();
-        Ok(())
+        renewals.find(row, now_ms, writer.engine(), |ahead| {
+            let current_ms = writer.wall_ms();
+            let followed = ahead.and_then(|Ahead { engine, tail, .. }| {
+                let tail = tail?.follow(&*self.disk, &self.dir, &engine)?;
+                Some((engine, Some(tail)))
+            });
+            let recover = || self.recover_after(writer.engine(), options, files);
+            let (engine, tail) = followed.map_or_else(recover, Ok)?;
+            Ok(Ahead { engine, tail, current_ms })
+        })
     }
 
     /// Waits like [`current`](Self::current), but does not block.
@@ -374,7 +420,30 @@ impl Store {
     /// Returns the time by which keys expire.
     pub(crate) fn now_ms(&self) -> u64 {
         let writer = self.writer_unchecked();
-        writer.machine().time_floor().lift(self.clock.observe(|| writer.wall_ms()))
+        let clock_ms = writer.machine().time_floor().lift(self.clock.observe(|| writer.wall_ms()));
+        let seen_ms = writer.seen_expired_ms();
+        if seen_ms > clock_ms
+            && let Access::Writing { purger: Some(purger), .. } = &self.access
+        {
+            // Until the job has run, new keys get deadlines by the time that was wrong.
+            purger.wake();
+        }
+        clock_ms.max(seen_ms)
+    }
+
+    /// Returns the time for a read of `view`, or of the latest state.
+    pub(crate) fn read_time(&self, view: Option<&View>) -> ReadTime {
+        let current_ms = match (&self.access, view) {
+            (Access::Reading { renewals, .. }, Some(view)) => renewals.current_ms(view.index()),
+            _ => 0,
+        };
+        ReadTime { now_ms: self.now_ms(), current_ms }
+    }
+
+    /// Returns the deadline of a key that is to live for `ttl` from `now_ms`.
+    pub(crate) fn deadline(&self, ttl: Duration, now_ms: impl FnOnce() -> u64) -> Result<Deadline> {
+        let ttl = self.writer_unchecked().log().time_to_live(ttl)?;
+        Ok(Deadline::after(now_ms(), ttl))
     }
 
     pub(crate) fn clock_set_back(&self) -> Duration {
@@ -536,6 +605,9 @@ impl Store {
         self.lifecycle.close()?;
         self.cold_reads.close();
         let Access::Writing { queue, writer, purger, .. } = &self.access else {
+            if let Access::Reading { renewals, .. } = &self.access {
+                renewals.release();
+            }
             return self.writer_unchecked().close();
         };
 
@@ -583,7 +655,9 @@ impl Drop for Store {
                 }
                 queue.stop();
             }
-            Access::Reading { writer, .. } if is_forked => std::mem::forget(Arc::clone(writer)),
+            Access::Reading { writer, renewals, .. } if is_forked => {
+                std::mem::forget((Arc::clone(writer), Arc::clone(renewals)));
+            }
             Access::Reading { .. } => {}
         }
     }

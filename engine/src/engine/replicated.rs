@@ -149,8 +149,8 @@ impl Engine {
     }
 
     /// Like [`close_with_machine_state`](Engine::close_with_machine_state), and records that the
-    /// tables have all entries up to `index`. If that skips indexes, the store opens again only once
-    /// its WAL is [reset](Wal::reset) to start after `index`.
+    /// tables have all entries up to `index`. If that skips indexes, the store opens again only
+    /// once its WAL is [reset](Wal::reset) to start after `index`.
     ///
     /// # Errors
     ///

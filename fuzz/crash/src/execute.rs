@@ -942,8 +942,7 @@ impl Runner<'_> {
     fn read_beside(&mut self) -> Result {
         let reader = match self.reader.take() {
             Some((reader, version)) => {
-                let found = self.state_of(&reader)?;
-                ensure(found == version.state, || version.state.difference(&found))?;
+                self.check_reader_behind(&reader, &version)?;
                 reader.catch_up().map(|_| reader)?
             }
             None => self.machine.open_reader()?,
@@ -963,6 +962,22 @@ impl Runner<'_> {
         self.reader = Some((reader, Rc::clone(version)));
         self.tally.reads += 1;
         Ok(())
+    }
+
+    /// A reader that is behind keeps its state, except for the keys that have lapsed in it and that
+    /// the writer has put again. It shows those, or asks to catch up.
+    fn check_reader_behind(&self, reader: &Db, version: &Version) -> Result {
+        let renewed: Vec<_> = version.state.renewed_in(self.model.state()).collect();
+        let mut found = match self.state_of(reader) {
+            Err(Error::Unavailable(_)) if !renewed.is_empty() => return Ok(()),
+            found => found?,
+        };
+
+        if let Some(mut pairs) = found.pairs(EXPIRING).cloned() {
+            pairs.retain(|key, _| !renewed.contains(&key));
+            found = found.with(EXPIRING, Some(pairs));
+        }
+        ensure(found == version.state, || version.state.difference(&found))
     }
 
     fn take_snapshot(&mut self, db: &Db) -> Result {

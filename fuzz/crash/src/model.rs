@@ -66,6 +66,13 @@ impl State {
         }
     }
 
+    /// Iterates over the keys that have had a time to live and are gone, but exist in `later`.
+    pub(crate) fn renewed_in<'a>(&'a self, later: &'a State) -> impl Iterator<Item = &'a Vec<u8>> {
+        let is_renewed =
+            |key: &[u8]| self.get(EXPIRING, key).is_none() && later.get(EXPIRING, key).is_some();
+        self.ttls.keys().filter(move |key| is_renewed(key))
+    }
+
     /// Returns this state with `keyspace` replaced, or without it.
     pub(crate) fn with(&self, keyspace: &str, pairs: Option<Pairs>) -> State {
         let mut next = self.clone();

@@ -1620,7 +1620,7 @@ impl GroupMember {
         }
 
         let was_known = self.shared.time().is_known();
-        self.clock.publish(self.now.steady_us);
+        self.clock.publish(self.now);
         if !was_known && self.shared.time().is_known() {
             self.follow_role();
         }

@@ -61,7 +61,7 @@ pub use proposals::reply_cache::{CACHED_REPLY_LEN_MAX, ReplyCache, RequestState}
 pub use proposals::sessions::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use proposals::{Completion, CompletionSink, Failure, Proposal, Tag, Waiter};
 pub use throttle::{Backlog, LagControl};
-pub use time::{ClockReport, GroupTime, Now, WrongClock};
+pub use time::{ClockReport, GroupTime, Now, TimeUncertainty, WrongClock};
 pub use waiting::{DELAYED_US_MAX, Delay, SendQueue};
 
 pub use crate::Refusal;

@@ -26,7 +26,8 @@
 //! A member that has just started has no time, and takes that of any member which has an agreed
 //! one. After a restart of all, the leader refuses writes until a majority of the clocks agree. If
 //! they do not within `GUESS_AFTER_US`, it *guesses* `earliest`, which deletes no key early. If the
-//! log proves that to be in the past, it takes the earliest clock that is not.
+//! log proves that to be in the past, it takes the earliest clock that is not. Either can be wrong,
+//! so a guess comes with a [`TimeUncertainty`].
 //!
 //! This assumes that the steady clocks run at about the right rate, and that no majority of the
 //! wall clocks is wrong within one `READING_US_MAX`.
@@ -107,6 +108,16 @@ pub struct WrongClock {
     pub ahead_ms: i64,
 }
 
+/// How far from the right time the group's time may be. Both spans are 0 if a majority of the
+/// clocks has confirmed it to within about a second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TimeUncertainty {
+    /// The most by which it is ahead. Keys that have expired within this span must not be deleted.
+    pub ahead_ms: u64,
+    /// The most by which it is behind. A key that is put now can expire early by this span.
+    pub behind_ms: u64,
+}
+
 /// The group's time on this node, which any thread can read.
 #[derive(Debug)]
 pub struct GroupTime {
@@ -114,12 +125,21 @@ pub struct GroupTime {
     offset_us: AtomicI64,
     /// The time that had been reached when the offset was last lowered a little.
     floor_ms: AtomicU64,
+    /// The fields of the [`TimeUncertainty`].
+    ahead_ms: AtomicU64,
+    behind_ms: AtomicU64,
     wrong_clocks: Mutex<Vec<WrongClock>>,
 }
 
 impl Default for GroupTime {
     fn default() -> Self {
-        Self { offset_us: UNKNOWN.into(), floor_ms: 0.into(), wrong_clocks: Mutex::default() }
+        Self {
+            offset_us: UNKNOWN.into(),
+            floor_ms: 0.into(),
+            ahead_ms: 0.into(),
+            behind_ms: 0.into(),
+            wrong_clocks: Mutex::default(),
+        }
     }
 }
 
@@ -135,6 +155,23 @@ impl GroupTime {
     /// Whether [`at`](Self::at) returns a time. That does not change back.
     pub fn is_known(&self) -> bool {
         self.offset_us.load(Ordering::Acquire) != UNKNOWN
+    }
+
+    /// Returns how wrong the time may be. Call it before [`at`](Self::at), because a correction of
+    /// the time in between also ends the uncertainty.
+    pub fn uncertainty(&self) -> TimeUncertainty {
+        TimeUncertainty {
+            ahead_ms: self.ahead_ms.load(Ordering::Acquire),
+            behind_ms: self.behind_ms.load(Ordering::Acquire),
+        }
+    }
+
+    /// Sets the uncertainty to what the offset `offset_us` has if the right one is in `possible`.
+    fn set_uncertainty(&self, offset_us: i64, possible: Interval) {
+        let to_ms =
+            |span_us: i64| if span_us > TOLERANCE_US { span_us.cast_unsigned() / 1000 } else { 0 };
+        self.ahead_ms.store(to_ms(offset_us.saturating_sub(possible.low_us)), Ordering::Release);
+        self.behind_ms.store(to_ms(possible.high_us.saturating_sub(offset_us)), Ordering::Release);
     }
 
     /// Returns the wrong clocks that the leader has last found, in the order of their nodes.
@@ -238,6 +275,8 @@ pub(super) struct GroupClock {
     /// The group's time minus the steady clock, which the published time approaches.
     offset_us: Option<i64>,
     is_agreed: bool,
+    /// While the time is guessed, the offsets between the slowest and the fastest clock so far.
+    spread: Option<Interval>,
     readings: BTreeMap<NodeId, Reading>,
     asked_us: Option<u64>,
     /// When this member first led without a time.
@@ -251,6 +290,7 @@ impl GroupClock {
             published_us: 0,
             offset_us: None,
             is_agreed: false,
+            spread: None,
             readings: BTreeMap::new(),
             asked_us: None,
             undecided_since_us: None,
@@ -397,11 +437,30 @@ impl GroupClock {
     }
 
     /// Shows the time to the other threads. It must be called regularly.
-    pub(super) fn publish(&mut self, now_us: u64) {
+    pub(super) fn publish(&mut self, now: Now) {
+        let now_us = now.steady_us;
         let elapsed_us = now_us.saturating_sub(std::mem::replace(&mut self.published_us, now_us));
-        if let Some(offset_us) = self.offset_us {
+        let Some(offset_us) = self.offset_us else { return };
+        let exact = Interval { low_us: offset_us, high_us: offset_us };
+
+        // The uncertainty is raised before a guess is shown, and lowered only after its correction.
+        if self.is_agreed {
             self.published.approach(offset_us, now_us, elapsed_us);
+            self.published.set_uncertainty(offset_us, exact);
+            return;
         }
+
+        // A clock that no longer answers may still be the right one, so the spread never shrinks.
+        // Only a certain difference counts, and not the delay of a report.
+        let walls = self.readings.values().map(|reading| reading.wall);
+        let widen = |spread: Interval, wall: Interval| Interval {
+            low_us: spread.low_us.min(wall.high_us),
+            high_us: spread.high_us.max(wall.low_us),
+        };
+        let spread =
+            walls.chain([Interval::of_own_clock(now)]).fold(self.spread.unwrap_or(exact), widen);
+        self.published.set_uncertainty(offset_us, *self.spread.insert(spread));
+        self.published.approach(offset_us, now_us, elapsed_us);
     }
 }
 
@@ -471,7 +530,7 @@ mod tests {
             if is_leader {
                 clock.decide(node(index), &voters, self.logged_ms, now);
             }
-            clock.publish(now.steady_us);
+            clock.publish(now);
 
             for (to, wants_answer) in recipients {
                 let report = ClockReport { wants_answer, ..clock.report(node(to), is_leader, now) };
@@ -577,6 +636,31 @@ mod tests {
             members.run(GUESS_AFTER_US / 1000 + 1000);
             members.stays_right(2000);
             assert_eq!(members.time(0).wrong_clocks().len(), 2);
+        }
+    }
+
+    #[test]
+    fn the_uncertainty_of_a_guess_covers_its_error_on_all_members_until_a_majority_agrees() {
+        // The last clock is right, and its node is down. The log ends a minute ago.
+        for ahead_ms in [[0, -30_000, 0], [YEAR_MS, 0, 0], [YEAR_MS, -YEAR_MS, 0]] {
+            let mut members = Members::start(&ahead_ms);
+            members.clocks[2] = None;
+            members.logged_ms = EPOCH_MS.cast_unsigned() - 60_000;
+            members.run(GUESS_AFTER_US / 1000 + 1000);
+            for index in [0, 1] {
+                let TimeUncertainty { ahead_ms, behind_ms } = members.time(index).uncertainty();
+                let covered = -behind_ms.cast_signed() - 100..=ahead_ms.cast_signed() + 100;
+                assert!(covered.contains(&members.error_ms(index).unwrap()), "{covered:?}");
+                assert!(ahead_ms == 0 || behind_ms == 0);
+            }
+
+            members.ahead_ms[1] = 0;
+            members.clocks[2] = Some(GroupClock::new(Arc::default()));
+            members.run(2000);
+            members.stays_right(1000);
+            assert!(
+                (0..3).all(|index| members.time(index).uncertainty() == TimeUncertainty::default())
+            );
         }
     }
 

@@ -344,7 +344,9 @@ impl Duties {
         if has_new_term || store.group().is_leaving() {
             store.redis().waiters.wake_all();
         }
-        let expires = server.config().active_expire;
+        // A time that may be ahead of the majority's clocks must delete no key.
+        let expires =
+            server.config().active_expire && store.group().time_uncertainty().ahead_ms == 0;
         self.caches.check(store, expires);
         self.slots.check(server, store);
 

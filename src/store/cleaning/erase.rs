@@ -132,8 +132,9 @@ impl<'a> Call<'a> {
         self.writer.catch_up()?;
         let expiring = expiring_keyspaces(&self.engine.view());
         if !expiring.is_empty() && !canary!("library/erasure-keeps-expired-keys") {
-            let unknown = || unavailable("this node does not know the group's time yet");
-            self.wait_for(|| Ok((!self.writer.log().knows_time()).then(unknown)))?;
+            let unknown = || unavailable("this node knows no time on which a majority agrees");
+            let log = self.writer.log();
+            self.wait_for(|| Ok((!log.knows_time() || log.unconfirmed_ms() > 0).then(unknown)))?;
             let now_ms = self.store.now_ms();
             for (keyspace, layout) in &expiring {
                 purge::delete_expired(self.writer, *keyspace, layout, now_ms)?;
@@ -346,13 +347,14 @@ fn find(disk: &dyn Disk, dir: &Path, is_wanted: NameFilter<'_>) -> Result<Option
 
 /// Returns whether a file below a group's directory holds no values, or another step erases it.
 fn is_known(name: &str) -> bool {
-    const NAMES: [&str; 10] = [
+    const NAMES: [&str; 11] = [
         "log",
         "state",
         "state.incoming",
         "hard-state",
         "hard-state.watermark",
         "commit-point",
+        crate::store::seen_expired::FILE_NAME,
         "CURRENT",
         "LOCK",
         "WATERMARK",

@@ -12,7 +12,8 @@
 //! | has the row's deadline, which is in the future | write a new index row at exactly that deadline |
 //!
 //! Each call of `step` handles a bounded number of rows. It is a transaction, so a key that is
-//! renewed meanwhile survives. In a replicated store only the leader does this, by its own clock.
+//! renewed meanwhile survives. In a replicated store only the leader does this, and only as far
+//! as a majority of the clocks has certainly come.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -67,7 +68,8 @@ pub(crate) fn start(writer: &Arc<Writer>) -> Result<Job> {
 fn run(writer: &Writer) -> Next {
     let _ = abandoned::discard(writer);
     let next = if writer.log().knows_time() {
-        step(writer, writer.now_ms()).0
+        let _ = follow_clock(writer);
+        step(writer, confirmed_ms(writer)).0
     } else {
         Next::After(INTERVAL)
     };
@@ -75,6 +77,32 @@ fn run(writer: &Writer) -> Next {
         return next;
     }
     if writer.log().is_replicated() { Next::After(PAUSE) } else { Next::Now }
+}
+
+/// Returns the time by which keys may be deleted.
+pub(crate) fn confirmed_ms(writer: &Writer) -> u64 {
+    let unconfirmed_ms = writer.log().unconfirmed_ms();
+    writer.clock_ms().saturating_sub(unconfirmed_ms)
+}
+
+/// If the clock is behind the deadline of a key that was [seen](crate::store::seen_expired) as
+/// expired, deletes the keys up to that deadline, so that the store can follow the clock.
+pub(crate) fn follow_clock(writer: &Writer) -> Result<()> {
+    let seen_ms = writer.seen_expired_ms();
+    if seen_ms <= writer.clock_ms() || writer.log().check_writable().is_err() {
+        return Ok(());
+    }
+
+    // Nodes that have joined since may have put keys by the corrected time.
+    if writer.log().is_only_writer() {
+        writer.catch_up()?;
+        for (keyspace, layout) in expiring_keyspaces(&writer.engine().view()) {
+            delete_expired(writer, keyspace, &layout, seen_ms)?;
+        }
+        // A key may be gone because of a deletion at the level `Memory`.
+        writer.sync()?;
+    }
+    writer.forget_expired(seen_ms)
 }
 
 /// Deletes some keys that are due in each keyspace. Returns when to continue, and the first error.

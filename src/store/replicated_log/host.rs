@@ -12,7 +12,7 @@ use strandline_engine::Index;
 use strandline_node as node;
 use strandline_node::cluster::ClusterVersion;
 use strandline_node::{GroupHandle, Node, NodeId, Refusal, Waiter};
-use strandline_replication::group::Delay;
+use strandline_replication::group::{Delay, TimeUncertainty};
 
 use super::format::Reply;
 use super::window::{WINDOW_SIZE_MAX, WINDOW_SIZE_MIN};
@@ -28,6 +28,10 @@ pub(crate) trait Host: Send + Sync {
     fn id(&self) -> NodeId;
     fn engine(&self) -> &engine::Engine;
     fn now_ms(&self) -> u64;
+    /// Returns how wrong that time may be.
+    fn time_uncertainty(&self) -> TimeUncertainty {
+        TimeUncertainty::default()
+    }
     /// Returns the newest formats that may be written, unless the node is fenced.
     fn cluster_version(&self) -> Option<ClusterVersion>;
     /// Returns the most bytes of this process's writes that may be in flight.
@@ -160,6 +164,10 @@ impl Host for RealHost {
 
     fn now_ms(&self) -> u64 {
         self.group.now_ms()
+    }
+
+    fn time_uncertainty(&self) -> TimeUncertainty {
+        self.group.time_uncertainty()
     }
 
     fn cluster_version(&self) -> Option<ClusterVersion> {

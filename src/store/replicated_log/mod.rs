@@ -179,6 +179,22 @@ impl ReplicatedLog {
         }
     }
 
+    /// Extends `ttl` by the span for which the group's time may be behind. The key would otherwise
+    /// expire early once a majority of the clocks agrees. It at most doubles.
+    pub(crate) fn time_to_live(&self, ttl: Duration) -> Result<Duration> {
+        let behind = Duration::from_millis(self.host().time_uncertainty().behind_ms);
+        match ttl {
+            Duration::ZERO => Ok(ttl),
+            _ if behind <= ttl => Ok(ttl.saturating_add(behind)),
+            _ => Err(Error::Unavailable(format!(
+                "no majority of the nodes agrees on the time, and their clocks differ by {} s, \
+                 which is more than the time to live; correct the wrong clock, or start the \
+                 missing node",
+                behind.as_secs()
+            ))),
+        }
+    }
+
     /// Implements [`Db::timeline`](crate::Db::timeline). Programs store the result, so the formula
     /// must never change.
     pub(crate) fn timeline(&self) -> Result<u64> {

@@ -30,7 +30,7 @@ use strandline_engine::{Durability, Engine, EngineOptions, Index};
 use strandline_replication::cluster::planner::LeaderAdvice;
 use strandline_replication::group::{
     AdminCommand, Application, Copies, Delay, GroupId, GroupMachine, GroupMember, Input, LogId,
-    NodeId, NodeList, Refusal, Shared, Waiter, WrongClock,
+    NodeId, NodeList, Refusal, Shared, TimeUncertainty, Waiter, WrongClock,
 };
 use strandline_replication::{Participation, Status};
 use strandline_wal::Tail;
@@ -390,6 +390,11 @@ impl GroupHandle {
     /// linearizable read has succeeded. A local group always knows its time.
     pub fn knows_time(&self) -> bool {
         self.replicated().is_none_or(|group| group.time.is_known())
+    }
+
+    /// How wrong the [time](Self::now_ms) may be, while no majority of the clocks agrees on it.
+    pub fn time_uncertainty(&self) -> TimeUncertainty {
+        self.replicated().map(|group| group.time.uncertainty()).unwrap_or_default()
     }
 
     /// The running members whose wall clocks differ from the group's time, as the leader has last

@@ -174,8 +174,8 @@ fn is_wal_outdated(wal: &Wal, point: CommitPoint, flushed: impl Fn() -> Option<I
     let term = term_in_wal(wal, last).or_else(|| term_in_wal(wal, point.index));
     let is_unknown = term.is_none() && (wal.first().0..=last).contains(&point.index);
 
-    // The repair of unreadable entries compares them with the peers' logs. But a WAL that ends before
-    // the tables is emptied instead, so the worst must be assumed.
+    // The repair of unreadable entries compares them with the peers' logs. But a WAL that ends
+    // before the tables is emptied instead, so the worst must be assumed.
     ends_before((term, last), point) || is_unknown && flushed().is_some_and(|index| index.0 > last)
 }
 

@@ -14,7 +14,7 @@ use strandline_engine as engine;
 use strandline_engine::{Entry, EntryHeader, Index, Read};
 use strandline_node::cluster::ClusterVersion;
 use strandline_node::{Failure, NodeId, Refusal, Waiter};
-use strandline_replication::group::{Application, Proposal};
+use strandline_replication::group::{Application, Proposal, TimeUncertainty};
 
 use super::format::{Body, INTERNAL, Outcome, body_of, decode_request};
 use super::handler::tests::Log;
@@ -32,6 +32,7 @@ const HOUR_MS: u64 = 3_600_000;
 struct Group {
     log: Log,
     now_ms: Mutex<u64>,
+    uncertainty: Mutex<TimeUncertainty>,
     deaths: AtomicU32,
     version: Mutex<ClusterVersion>,
     /// While this is `Some`, it takes all proposals, which thus get no reply.
@@ -58,6 +59,10 @@ impl Host for Node {
 
     fn now_ms(&self) -> u64 {
         *lock(&self.1.now_ms)
+    }
+
+    fn time_uncertainty(&self) -> TimeUncertainty {
+        *lock(&self.1.uncertainty)
     }
 
     fn cluster_version(&self) -> Option<ClusterVersion> {
@@ -141,6 +146,7 @@ impl Group {
         Arc::new(Self {
             log: Log::open(disk),
             now_ms: HOUR_MS.into(),
+            uncertainty: Mutex::default(),
             deaths: 0.into(),
             version: ClusterVersion::NEWEST.into(),
             held: Mutex::default(),
@@ -372,4 +378,25 @@ fn the_canaries_of_commands_are_caught() {
         strandline_disk::canary::switch_on(canary);
         assert!(std::panic::catch_unwind(test).is_err(), "{canary} is not caught");
     }
+}
+
+#[test]
+fn a_guessed_time_neither_deletes_a_key_early_nor_shortens_its_life() {
+    use crate::store::cleaning::purge::confirmed_ms;
+    use crate::store::write::writer::Writer;
+
+    let group = Group::open(&SimulatedDisk::new(1));
+    let process = group.start_process(1);
+    let log = super::ReplicatedLog::new(Arc::clone(&process.0), Arc::clone(&group.log.handler));
+    let disk: Arc<dyn strandline_disk::Disk> = SimulatedDisk::new(1);
+    let replicated = crate::store::log::Log::Replicated(log);
+    let writer = Writer::new(group.log.db.clone(), replicated, &disk, &Default::default()).unwrap();
+    let log = writer.log().replica().unwrap();
+    let extend = |seconds| log.time_to_live(Duration::from_secs(seconds)).map(|ttl| ttl.as_secs());
+    assert_eq!((confirmed_ms(&writer), extend(5).unwrap()), (HOUR_MS, 5));
+
+    *lock(&group.uncertainty) = TimeUncertainty { ahead_ms: 7000, behind_ms: 30_000 };
+    assert_eq!(confirmed_ms(&writer), HOUR_MS - 7000);
+    assert_eq!([0, 60].map(|seconds| extend(seconds).unwrap()), [0, 90]);
+    assert!(matches!(extend(5), Err(Error::Unavailable(_))));
 }

@@ -65,6 +65,7 @@
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
@@ -88,6 +89,7 @@ use crate::store::cleaning::sweep::Sweep;
 use crate::store::journal::Journal;
 use crate::store::listeners::Listeners;
 use crate::store::log::{Appended, Log, Wait};
+use crate::store::seen_expired::SeenExpired;
 use crate::{Durability, Error, Options, Position, Result};
 
 /// A key lock that is announced to all nodes needs time to be granted, and its holder to commit. It
@@ -191,6 +193,8 @@ pub(crate) struct Writer {
     /// The disk whose clock a crash test uses, to be repeatable.
     clock: Option<Arc<dyn Disk>>,
     sweep: Mutex<Sweep>,
+    /// `None` in a simulation, whose files must not depend on what was read.
+    seen_expired: Option<SeenExpired>,
 }
 
 impl Writer {
@@ -223,7 +227,17 @@ impl Writer {
             listeners,
             clock: options.is_simulated.then(|| Arc::clone(disk)),
             sweep: Mutex::new(Sweep::new()),
+            seen_expired: None,
         })
+    }
+
+    /// Makes the writer remember in the store's directory which keys were seen as expired.
+    pub(crate) fn in_dir(mut self, disk: &Arc<dyn Disk>, dir: &Path, options: &Options) -> Self {
+        let own = (!self.log.is_replicated()).then_some(options.engine.group);
+        let group = self.log.group().or(own).filter(|_| !options.is_simulated);
+        self.seen_expired = group.map(|group| SeenExpired::new(Arc::clone(disk), &group.dir(dir)));
+        self.load_seen_expired();
+        self
     }
 
     pub(crate) fn engine(&self) -> &engine::Engine {
@@ -252,7 +266,45 @@ impl Writer {
 
     /// Returns the time by which keys expire, in milliseconds since the Unix epoch.
     pub(crate) fn now_ms(&self) -> u64 {
+        self.clock_ms().max(self.seen_expired_ms())
+    }
+
+    /// Like [`now_ms`](Self::now_ms), without regard to the keys that were seen as expired.
+    pub(crate) fn clock_ms(&self) -> u64 {
         self.machine.time_floor().lift(self.wall_ms())
+    }
+
+    /// Returns the latest deadline that a read has found passed, or 0.
+    pub(crate) fn seen_expired_ms(&self) -> u64 {
+        self.seen_expired.as_ref().map_or(0, SeenExpired::mark_ms)
+    }
+
+    pub(crate) fn load_seen_expired(&self) {
+        if let Some(seen) = &self.seen_expired {
+            seen.load();
+        }
+    }
+
+    /// Notes that a read has found a key with this deadline expired.
+    pub(crate) fn note_expired(&self, deadline: Deadline) {
+        if let Some(seen) = &self.seen_expired
+            && deadline.0 > seen.mark_ms()
+            && self.log.is_only_writer()
+        {
+            // A snapshot may have its time from before a correction of the clock.
+            seen.raise(deadline.0, || deadline.has_passed(self.clock_ms()));
+        }
+    }
+
+    /// Forgets that keys up to `deleted_ms` were seen as expired, because they are deleted.
+    pub(crate) fn forget_expired(&self, deleted_ms: u64) -> Result<()> {
+        Ok(self.seen_expired.as_ref().map_or(Ok(()), |seen| seen.clear(deleted_ms))?)
+    }
+
+    fn close_seen_expired(&self) {
+        if let Some(seen) = &self.seen_expired {
+            seen.close();
+        }
     }
 
     /// Implements [`Db::reset_time`](crate::Db::reset_time).
@@ -616,6 +668,7 @@ impl Writer {
     }
 
     pub(crate) fn close(&self) -> Result<()> {
+        self.close_seen_expired();
         let closed = self.log.close(&self.engine);
         self.listeners.notify_closed();
         closed
@@ -646,6 +699,7 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
+        self.close_seen_expired();
         self.log.close_journal(&self.engine);
     }
 }
