@@ -12,7 +12,7 @@ use strandline_engine::{KeyspaceId, Range};
 
 use crate::handles::retry::transact;
 use crate::handles::view::Source;
-use crate::keys::layout::Layout;
+use crate::keys::layout::{Deadline, Layout};
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::store::cleaning::orphans;
@@ -419,10 +419,9 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
             }
             let Some(new) = new else { return tx.delete(&by_bytes, &key).map(|()| true) };
 
-            let expires_at =
-                if self.layout.expires() { tx.view(&by_bytes).expires_at(&key)? } else { None };
-            match expires_at.map(|time| time.duration_since(tx.now()).unwrap_or_default()) {
-                Some(ttl) => tx.put_with_ttl(&by_bytes, &key, new, ttl)?,
+            let entry = if self.layout.expires() { tx.view(&by_bytes).entry(&key)? } else { None };
+            match entry.filter(|(deadline, _)| *deadline != Deadline::NEVER) {
+                Some((deadline, _)) => tx.put_until(&by_bytes, &key, new, deadline)?,
                 None => tx.put(&by_bytes, &key, new)?,
             }
             Ok(true)

@@ -480,6 +480,16 @@ impl Transaction {
         ttl: Duration,
     ) -> Result<()> {
         let deadline = self.store().deadline(ttl, || self.time.now_ms)?;
+        self.put_until(keyspace, key, value, deadline)
+    }
+
+    pub(super) fn put_until<K, V: ValueType>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        key: impl AsKey<K>,
+        value: impl AsValue<V>,
+        deadline: Deadline,
+    ) -> Result<()> {
         let key = key.to_key()?;
         self.write(keyspace, Edit::Put(key.clone(), &value.to_value()?, Some(deadline)))?;
 

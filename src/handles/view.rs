@@ -358,7 +358,7 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     }
 
     /// Returns the deadline and the encoded value of `key`, unless it is missing or has expired.
-    fn entry(&self, key: &impl AsKey<K>) -> Result<Option<(Deadline, Value)>> {
+    pub(super) fn entry(&self, key: &impl AsKey<K>) -> Result<Option<(Deadline, Value)>> {
         let layout = self.keyspace.layout();
         let id = self.id()?;
         let key = layout.row_key(key.to_key()?);
