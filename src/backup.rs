@@ -111,6 +111,7 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
     // A target has one archive for each replication group, and a local store is a single group.
     let archive = target.only_store()?.remove(0);
     let dir = dir.as_ref();
+    strandline_engine::refuse_empty_path(dir)?;
     let mut options = EngineOptions::default();
     let (disk, dir) = match testing::disk_for(dir) {
         Some(disk) => {

@@ -60,7 +60,9 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// [`Error::Locked`], [`Error::Corruption`], [`Error::Incompatible`], or an error of the disk.
+    /// [`Error::Locked`], [`Error::Corruption`], [`Error::InvalidArgument`] for an empty path, or an
+    /// error of the disk. [`Error::Incompatible`] if the directory holds another kind of store,
+    /// another database such as RocksDB, backups, or the remnants of a store whose files are gone.
     pub fn open(path: impl AsRef<Path>) -> Result<Db> {
         Options::default().open(path)
     }
@@ -689,6 +691,7 @@ impl Db {
     /// refuses it.
     pub fn checkpoint(&self, path: impl AsRef<Path>) -> Result<Position> {
         let path = path.as_ref();
+        engine::refuse_empty_path(path)?;
         let engine = self.store().current()?;
         // Tables are linked or copied unchecked. The copy gets a new WAL and manifest, so damage
         // to those does not reach it.

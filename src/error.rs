@@ -152,7 +152,8 @@ pub enum Error {
     #[error(transparent)]
     Corruption(StorageError),
     /// The files were written by another program, version, node or cluster, or a peer has different
-    /// settings.
+    /// settings. It is also the error for a directory that holds backups, or only the remnants of a
+    /// store.
     #[error(transparent)]
     Incompatible(StorageError),
     /// The disk or the operating system failed. A write that returns this error may or may not take
@@ -318,7 +319,9 @@ impl From<EngineError> for Error {
                 | WalError::Unknown { .. }
                 | WalError::Foreign { .. },
             ) => Error::Incompatible,
-            EngineError::NeedsZstd { .. } => Error::Incompatible,
+            EngineError::NeedsZstd { .. } | EngineError::WrongDirectory { .. } => {
+                Error::Incompatible
+            }
             // An entry with a valid checksum that cannot be applied came from another program.
             EngineError::Malformed { what: "entry" | "keyspace entry", .. } => Error::Incompatible,
             EngineError::Malformed { .. } => Error::Corruption,

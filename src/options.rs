@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_disk::{RealDisk, SyncMethod};
+use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_engine::EngineOptions;
 
 use crate::keyspace_options::PerKeyspace;
@@ -236,10 +236,8 @@ impl Options {
         }
 
         self.validate()?;
-        if !self.creates || self.is_read_only {
-            let disk = RealDisk::open(path.as_ref(), Some(SyncMethod::PortableFsync))?;
-            check_exists(&disk, path.as_ref())?;
-        }
+        let disk = RealDisk::open(path.as_ref(), Some(SyncMethod::PortableFsync))?;
+        self.check_directory(&disk, path.as_ref())?;
 
         #[cfg(feature = "replicated")]
         if let Some(node) = &self.node {
@@ -248,13 +246,31 @@ impl Options {
 
         let options = self.with_new_log_id();
         if self.is_read_only {
-            let disk = Arc::new(RealDisk::open(path.as_ref(), Some(SyncMethod::PortableFsync))?);
-            return Ok(Db::of(crate::read_only::open(disk, path.as_ref(), &options)?.into()));
+            let store = crate::read_only::open(Arc::new(disk), path.as_ref(), &options)?;
+            return Ok(Db::of(store.into()));
         }
 
         let disk = RealDisk::open(path.as_ref(), self.engine.sync_method)?;
         let disk = strandline_engine::with_reserve(Arc::new(disk), path.as_ref());
         Db::open_on(disk, path.as_ref(), &options, PageCache::of)
+    }
+
+    /// Fails unless `path` has a store, or these options may create one there.
+    pub(crate) fn check_directory(&self, disk: &dyn Disk, path: &Path) -> Result<()> {
+        #[cfg(feature = "replicated")]
+        let is_of_node = self.node.is_some() || self.stale_replica.is_some();
+        #[cfg(not(feature = "replicated"))]
+        let is_of_node = false;
+
+        if is_of_node {
+            strandline_engine::check_node_directory(disk, path)?;
+        } else {
+            strandline_engine::check_store_directory(disk, path)?;
+        }
+        if !self.creates || self.is_read_only {
+            check_exists(disk, path)?;
+        }
+        Ok(())
     }
 
     /// Returns a copy with a new random ID for the WAL. One `Options` can create many stores, and a

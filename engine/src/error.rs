@@ -113,10 +113,10 @@ pub enum Error {
         /// The error of the failed write.
         reason: String,
     },
-    /// The directory is intact, but belongs to another program or to another kind of server.
+    /// The directory belongs to another program or kind of server, or has lost its store.
     #[error("cannot use this directory: {reason}")]
     WrongDirectory {
-        /// The kind of store that it holds, and how to open it.
+        /// What it holds, and what to do instead.
         reason: String,
     },
     /// A table is compressed with zstd, and this program was built without the feature `zstd`.

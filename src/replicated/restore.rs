@@ -68,6 +68,7 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
     // that the cluster had at `point`.
     let archives = target.only_store()?;
     let dir = dir.as_ref();
+    strandline_engine::refuse_empty_path(dir)?;
     let layout = Layout::at(&archives, point)?;
     let is_wanted = |archive: &&Archive| {
         layout.as_ref().is_none_or(|layout| layout.groups().any(|(id, _)| id == archive.group()))

@@ -35,10 +35,10 @@ use std::time::{Duration, SystemTime};
 use strandline_disk::{Disk, SimulatedDisk};
 
 use crate::error::panic_message;
+use crate::store::Store;
 use crate::store::cleaning::purge;
 use crate::store::journal::PageCache;
 use crate::store::write::lock;
-use crate::store::{Store, check_exists};
 use crate::{Db, Options, Result, read_only};
 
 pub use cases::Fault;
@@ -116,15 +116,14 @@ impl TestDisk {
             return Err(replication_refused());
         }
 
+        strandline_engine::refuse_empty_path(path.as_ref())?;
         let path = &resolve(path.as_ref());
         self.note_opening(path);
+        options.check_directory(&*self.mount(), path)?;
         let mut options = options.clone();
         options.is_simulated = true;
         if options.is_read_only {
             return Ok(Db::of(read_only::open(self.mount(), path, &options)?.into()));
-        }
-        if !options.creates {
-            check_exists(&*self.mount(), path)?;
         }
 
         options.engine.background = false;

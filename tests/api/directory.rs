@@ -1,6 +1,154 @@
-//! A store stays bound to the directory that it opened.
+//! The directories in which a store may be created, and how it stays bound to its own.
 
+use std::fs;
+use std::path::Path;
+
+use strandline::backup::{self, Point, Progress, Target};
+use strandline::replicated::NodeOptions;
 use strandline::{Db, Error};
+
+/// Creates files in `dir`, or directories for the names that end with a slash.
+fn fill(dir: &Path, names: &str) {
+    for name in names.split(' ') {
+        if name.ends_with('/') {
+            fs::create_dir_all(dir.join(name)).unwrap();
+        } else {
+            fs::write(dir.join(name), "text").unwrap();
+        }
+    }
+}
+
+/// Returns the paths of all files and directories below `dir`.
+fn tree(dir: &Path) -> Vec<std::path::PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path());
+    let mut paths: Vec<_> = entries.flat_map(|path| [tree(&path), vec![path]].concat()).collect();
+    paths.sort();
+    paths
+}
+
+fn every_way_to_open() -> [strandline::Options; 4] {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    [
+        Db::options(),
+        Db::options().create(false),
+        Db::options().read_only(true),
+        Db::options().replicated(NodeOptions::new(&address, &address).init(true)),
+    ]
+}
+
+#[track_caller]
+fn assert_refused(dir: &Path, cause: &str) {
+    let before = tree(dir);
+    for options in every_way_to_open() {
+        let error = options.open(dir).unwrap_err();
+        assert!(matches!(error, Error::Incompatible(_)), "{error:?}");
+        assert!(error.to_string().contains(cause), "{error}");
+    }
+    assert_eq!(tree(dir), before);
+}
+
+fn create_store(dir: &Path) -> Db {
+    let db = Db::open(dir).unwrap();
+    db.put("key", "value").unwrap();
+    db
+}
+
+#[test]
+fn no_store_is_created_among_the_files_of_another_database() {
+    for (names, database) in [
+        ("CURRENT LOCK OPTIONS-000007", "RocksDB"),
+        ("LOG 000005.ldb", "LevelDB"),
+        ("version 0.jnl keyspaces/", "fjall"),
+        ("version journals/ partitions/", "fjall"),
+        ("conf db blobs/", "sled"),
+        ("data.mdb lock.mdb", "LMDB"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        fill(dir.path(), names);
+        assert_refused(dir.path(), database);
+    }
+}
+
+#[test]
+fn a_store_is_created_among_unrelated_files() {
+    for names in ["conf/ db/ log/ backups/", "version LOCK log 1 store-1/ cluster-a group-1/"] {
+        let dir = tempfile::tempdir().unwrap();
+        fill(dir.path(), names);
+        create_store(dir.path()).close().unwrap();
+    }
+}
+
+#[test]
+fn an_existing_store_opens_beside_the_files_of_another_database() {
+    let dir = tempfile::tempdir().unwrap();
+    create_store(dir.path()).close().unwrap();
+    fill(dir.path(), "CURRENT data.mdb");
+    assert!(Db::open(&dir).unwrap().contains_key("key").unwrap());
+}
+
+#[test]
+fn no_store_is_created_in_a_backup_target_or_inside_a_store() {
+    let parent = tempfile::tempdir().unwrap();
+    let [store, backups] = ["store", "backups"].map(|name| parent.path().join(name));
+    let db = create_store(&store);
+    let target = Target::open(backups.to_str().unwrap()).unwrap();
+    db.archiver(&target).unwrap().backup(&Progress::default()).unwrap();
+    db.close().unwrap();
+
+    let group = tree(&backups).into_iter().find(|path| path.ends_with("group-1")).unwrap();
+    for dir in group.ancestors().take(3) {
+        assert_refused(dir, "holds backups");
+    }
+    for part in ["groups", "groups/1", "groups/1/log", "groups/1/state"] {
+        assert_refused(&store.join(part), "is part of a store");
+    }
+
+    fs::remove_dir_all(store.join("groups")).unwrap();
+    assert_refused(&store, "there was a store");
+}
+
+#[test]
+fn a_store_whose_files_were_removed_does_not_open_as_empty() {
+    let [local, _, _, replicated] = every_way_to_open();
+    for options in [local, replicated] {
+        let dir = tempfile::tempdir().unwrap();
+        let db = options.open(&dir).unwrap();
+        db.put("key", "value").unwrap();
+        db.close().unwrap();
+
+        for file in tree(dir.path()).iter().filter(|path| path.is_file()) {
+            fs::remove_file(file).unwrap();
+        }
+        assert_refused(dir.path(), "there was a store");
+    }
+}
+
+#[test]
+fn a_store_of_which_only_a_spare_segment_is_left_does_not_open_as_empty() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(dir.path(), "groups/1/log/ groups/1/state/");
+    fs::write(dir.path().join("groups/1/log/0000000000000002.segment"), vec![0; 1 << 20]).unwrap();
+    assert!(matches!(Db::open(&dir), Err(Error::Corruption(_))));
+}
+
+#[test]
+fn an_empty_path_is_not_the_working_directory() {
+    let parent = tempfile::tempdir().unwrap();
+    let db = create_store(&parent.path().join("store"));
+    let target = Target::open(parent.path().join("backups").to_str().unwrap()).unwrap();
+    db.archiver(&target).unwrap().backup(&Progress::default()).unwrap();
+
+    let opened = every_way_to_open().map(|options| options.open("").unwrap_err());
+    for error in opened.into_iter().chain([db.checkpoint("").unwrap_err()]) {
+        assert!(
+            matches!(&error, Error::InvalidArgument(text) if text.contains("empty")),
+            "{error}"
+        );
+    }
+    let error = backup::restore(&target, "", &Point::Latest).unwrap_err().to_string();
+    assert!(error.contains("path of the directory is empty"), "{error}");
+}
 
 #[test]
 #[cfg_attr(windows, ignore = "NTFS cannot rename or remove a directory with an open file")]

@@ -16,6 +16,7 @@ use strandline_disk::{Disk, RealDisk, canary};
 use strandline_wal::{Error as WalError, Lsn, Options as WalOptions, Recovery, Wal};
 
 use super::{Commit, Engine, EngineOptions, Inner, space};
+use crate::directory::has_had_log;
 use crate::engine::background::Background;
 use crate::engine::commit::{Committer, NO_LIMIT, panicked};
 use crate::engine::ingest::needed_tables;
@@ -142,8 +143,8 @@ impl Engine {
         // If there is a manifest, there must have been a WAL, and creating an empty one would hide
         // the loss of acknowledged writes. A replica may lose its WAL, because it can recover from
         // its peers.
-        let must_exist = options.commit == Commit::WhenDurable
-            && disk.exists(&options.group.state_dir(dir).join(crate::manifest::CURRENT))?;
+        let must_exist =
+            options.commit == Commit::WhenDurable && has_had_log(&*disk, dir, options.group)?;
         let background = options.background;
         let allow_corrupt_tail = options.allow_corrupt_tail;
         let mut wal = options.wal.clone();

@@ -327,6 +327,7 @@ impl Config {
             ("join", "") if matches!(origin, Origin::Flag(_) | Origin::Environment(_)) => {
                 return Err(invalid("it must list the nodes of the cluster".into()));
             }
+            ("dir", "") => return Err(invalid("it must name a directory".into())),
             ("user", text) => {
                 if let Origin::File { path, .. } = &origin {
                     self.definitions.note_password(path, text);

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use strandline_engine::{EngineOptions, Index, MemoryBudget};
 use strandline_node::backup::Layout;
+use strandline_node::platform::disk;
 use strandline_node::platform::task::Runtime;
 use strandline_node::platform::thread::{self, JoinHandle};
 use strandline_node::{GroupOptions, Joining, LocalData, NodeOptions, check_zone};
@@ -84,6 +85,9 @@ fn start_on(config: Config, listeners: Vec<Listener>) -> Result<RunningServer> {
 /// standalone server. It changes nothing.
 fn check_directory(config: &Config) -> Result<bool> {
     let dir = &config.dir;
+    let plain = disk::open_plain(dir).map_err(strandline_engine::Error::from)?;
+    strandline_engine::check_node_directory(&*plain, dir)?;
+
     let is_standalone = ownership::is_standalone_with_data(dir)?;
     let layout = Layout::of_restored(dir)?.or(is_standalone.then(Layout::standalone));
     let database = layout.as_ref().and_then(|layout| layout.databases.get(DEFAULT_DATABASE));

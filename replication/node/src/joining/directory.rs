@@ -6,6 +6,7 @@
 //! | a standalone store or a restored backup | founds a cluster with that data, and joins none |
 //! | a part of a restored backup | founds a cluster together with the other parts |
 //! | replicas, but no readable map | joins the cluster of those replicas, and founds none |
+//! | only the remnants of a store, backups, or another database | does not start |
 //! | an unfinished repair: a restored layout beside an unreadable map | does not start |
 //!
 //! A *founder* is one of the nodes that create a cluster together. A founder with data does this:
@@ -28,7 +29,7 @@ use std::sync::Arc;
 
 use strandline_backup::RESTORED_FILE;
 use strandline_disk::{Disk, Lock, remove_durably, replace_file};
-use strandline_engine::{Engine, with_reserve};
+use strandline_engine::{Engine, check_node_directory, refuse_empty_path, with_reserve};
 use strandline_replication::cluster::joining::Part;
 use strandline_replication::cluster::{
     ClusterMap, ClusterVersion, ControlConfig, Controller, DEFAULT_DATABASE, Database, DirectoryId,
@@ -69,11 +70,13 @@ pub(super) struct Contents {
 impl Directory {
     /// Creates the directory if necessary, and refuses one that must not be used.
     pub(super) fn open(path: &Path) -> Result<Directory> {
+        refuse_empty_path(path)?;
         // Groups are opened later, when the working directory may be another.
         let path = std::path::absolute(path).map_err(Error::System)?;
         let disk = disk::open_plain(&path).map_err(storage)?;
         let disk = with_reserve(disk, &path);
         Engine::refuse_incomplete_restore(&*disk, &path)?;
+        check_node_directory(&*disk, &path)?;
 
         let marker = path.join(FENCED_FILE);
         if disk.exists(&marker).map_err(storage)? {

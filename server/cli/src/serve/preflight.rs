@@ -1,16 +1,14 @@
 //! Start-up checks for configurations that are valid but probably not what the operator intends.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 
 use strandline_cli_common::error::{Error, Result};
-use strandline_engine::{Durability, GroupId};
+use strandline_engine::Durability;
 use strandline_server::config::{Config, Deployment};
 
 /// Logs warnings about `config`. Fails if the server would come up empty next to existing data.
 pub(super) fn run(config: &Config) -> Result<()> {
     check_redis_files(config)?;
-    check_not_in_store(&config.dir)?;
     let ignored = config.without_effect();
     if !ignored.is_empty() {
         tracing::info!("these Redis settings have no effect here: {}", ignored.join(", "));
@@ -33,23 +31,6 @@ pub(super) fn run(config: &Config) -> Result<()> {
     }
     warn_about_readable_passwords(config);
     Ok(())
-}
-
-/// Refuses to create a store in `groups/` or `groups/ID` of another one, which was probably meant.
-fn check_not_in_store(dir: &Path) -> Result<()> {
-    let Ok(dir) = dir.canonicalize() else { return Ok(()) };
-    let is_around = |outer: &&Path| {
-        dir.starts_with(GroupId::parent_dir(outer)) && GroupId::FIRST.log_dir(outer).is_dir()
-    };
-    let outer = dir.ancestors().skip(1).take(2).find(is_around);
-    let Some(outer) = outer.filter(|_| !GroupId::parent_dir(&dir).exists()) else { return Ok(()) };
-
-    let reason = format!(
-        "{} is part of a store, so this server would start empty: to open that store, use --dir {}",
-        dir.display(),
-        outer.display()
-    );
-    Err(Error::Refused { reason })
 }
 
 /// Looks for the dump or append-only file that Redis would load from the data directory.

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use strandline_disk::{Disk, remove_durably};
-use strandline_engine::{Engine, Error, Result, group_dir, log_dir, state_dir};
+use strandline_engine::{Engine, Error, Result, check_store_directory, group_dir, log_dir};
 use strandline_node::backup::{DatabaseLayout, Layout, prepare_founder};
 use strandline_node::platform::disk;
 use strandline_replication::cluster::MAP_FILE;
@@ -34,36 +34,14 @@ pub fn refuse_cluster_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
     }
 }
 
-/// Fails if `dir` has had a store that was backed up, and that is gone. A new, empty store would
-/// take its name, and become its latest backup.
-pub(super) fn refuse_lost_store(disk: &dyn Disk, dir: &Path) -> Result<()> {
-    let name = dir.join(strandline_backup::NAME_FILE);
-    let group = group_dir(dir);
-    if !disk.exists(&name)? {
-        return Ok(());
-    }
-
-    // A cleanup job or a missing mount can leave the directories, and a lock file in them.
-    let has = |dir: &Path, suffix: &str| -> Result<bool> {
-        Ok(disk.exists(dir)? && disk.list(dir)?.iter().any(|name| name.ends_with(suffix)))
-    };
-    if has(&log_dir(dir), ".segment")? || has(&state_dir(dir), "CURRENT")? {
-        return Ok(());
-    }
-
+/// Fails unless `dir` has a store, or a new one may be created there.
+pub(super) fn check_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
     // A full sync removes the old store before it installs the new one.
-    let state = group.join(STATE_FILE);
+    let state = group_dir(dir).join(STATE_FILE);
     if disk.exists(&state)? && state_file::read(disk, &state)?.copy.is_some() {
         return Ok(());
     }
-
-    let reason = format!(
-        "the files in {} are missing, but {} shows that there was a store; mount them or put them \
-         back, or restore a backup into a new directory; to start without any data, delete that file",
-        group.display(),
-        name.display()
-    );
-    Err(Error::WrongDirectory { reason })
+    check_store_directory(disk, dir)
 }
 
 /// Returns the layout of a directory that was restored and has not been used since.

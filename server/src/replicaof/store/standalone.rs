@@ -55,8 +55,8 @@ impl StandaloneStore {
     /// As for [`open`](Self::open).
     pub fn open_on(disk: Arc<dyn Disk>, dir: &Path, options: EngineOptions) -> Result<Self> {
         ownership::refuse_cluster_directory(&*disk, dir)?;
-        ownership::refuse_lost_store(&*disk, dir)?;
         let restored = ownership::check_restored(&*disk, dir)?;
+        ownership::check_directory(&*disk, dir)?;
         let mut file = StateFile::open(disk.clone(), dir, state::random_id())?;
         full_sync::remove_replaced_store(&file, dir)?;
         let redis = Arc::new(Shared::default());
