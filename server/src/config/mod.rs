@@ -14,6 +14,7 @@ mod file;
 pub mod logging;
 mod output_limits;
 mod replicated;
+mod saved;
 mod settings;
 mod shell;
 mod target;
@@ -27,6 +28,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use strandline_client::{NameCheck, Tls, TlsError, TlsFiles};
 use strandline_engine::VALUE_LEN_MAX;
@@ -34,6 +36,7 @@ use strandline_node::{Secret, TlsStage};
 
 pub use deployment::Deployment;
 pub use output_limits::{OutputLimit, OutputLimits};
+pub(crate) use saved::{Edit, SavedSettings};
 pub use settings::{Effect, Owner, SECTIONS, Section, Setting, Values, settings};
 pub use shell::quoted;
 pub use target::Target;
@@ -74,6 +77,8 @@ pub enum Origin {
     Flag(&'static str),
     /// `CONFIG SET` on the running server.
     Command,
+    /// `CONFIG SET` before a restart, which is saved in this file.
+    Saved(PathBuf),
     /// `CONFIG SET` for the whole cluster.
     Cluster,
 }
@@ -86,6 +91,7 @@ impl fmt::Display for Origin {
             Origin::Environment(name) => write!(out, "environment variable {name}"),
             Origin::Flag(name) => write!(out, "flag --{name}"),
             Origin::Command => out.write_str("CONFIG SET"),
+            Origin::Saved(path) => write!(out, "CONFIG SET, saved in {}", path.display()),
             Origin::Cluster => out.write_str("the cluster's settings"),
         }
     }
@@ -138,6 +144,14 @@ pub enum ConfigError {
         path: PathBuf,
         /// The I/O error.
         source: std::io::Error,
+    },
+    /// A `CONFIG SET` cannot be made to outlast a restart.
+    #[error("cannot save the settings in {}: {reason}; repeat the command once that is fixed", path.display())]
+    Unsaved {
+        /// The path of the file.
+        path: PathBuf,
+        /// The description of the error.
+        reason: String,
     },
     /// There are two or more errors, none of them of this kind.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
@@ -200,6 +214,11 @@ pub fn find(name: &str) -> Option<&'static Setting> {
     settings().find(|setting| setting.name.eq_ignore_ascii_case(name))
 }
 
+/// Returns whether the names and values in `changes` set the setting with exactly this `name`.
+pub(crate) fn is_among(name: &str, changes: &[(String, String)]) -> bool {
+    changes.iter().any(|(changed, _)| find(changed).is_some_and(|setting| setting.name == name))
+}
+
 /// Returns whether a setting has this name.
 pub fn is_setting(name: &str) -> bool {
     find(name).is_some()
@@ -217,6 +236,8 @@ pub fn is_secret(name: &str) -> bool {
 #[derive(Clone)]
 pub struct Config {
     texts: HashMap<&'static str, (String, Origin)>,
+    /// The `texts` at start-up, before any [saved] value was applied.
+    configured: Arc<HashMap<&'static str, (String, Origin)>>,
     values: Values,
     definitions: users::Definitions,
     include_depth: usize,
@@ -246,6 +267,7 @@ impl Default for Config {
         Self {
             values: Values::parse(|name| &texts[name].0),
             texts,
+            configured: Arc::default(),
             definitions: Default::default(),
             include_depth: 0,
             replicated: HashMap::new(),

@@ -599,6 +599,14 @@ impl Connection {
                 self.output.extend(counted.unwrap_or_else(|miss| encode_error(&miss.text)));
                 return !lanes::is_let_go(self);
             }
+            Next::Configure(edit) => {
+                let edited = Box::pin(dispatch::edit_config(self.server.clone(), edit)).await;
+                let mut reply = Reply::new(&mut self.output, self.state.protocol);
+                match edited {
+                    Ok(()) => reply.ok(),
+                    Err(error) => reply.error(&error),
+                }
+            }
             Next::Propose { opcode, arguments, own } => {
                 Box::pin(users::change_users(self, vec![Change { opcode, arguments }], &own)).await
             }

@@ -1,7 +1,7 @@
 //! [`Server`]: the core together with the state of every feature.
 
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use strandline_node::platform::disk;
 
@@ -10,11 +10,12 @@ use crate::clients::overload::Overload;
 use crate::clients::pubsub::feeds::MessageFeeds;
 use crate::clients::state::feeds::FeedRegistry;
 use crate::cluster::state::{ClusterState, Forming};
-use crate::config::{self, ConfigError};
+use crate::config::{self, ConfigError, Edit, SavedSettings};
 use crate::core::Core;
 use crate::monitor::state::Monitor;
 use crate::proxy::Tunnels;
 use crate::replicaof::Replicaof;
+use crate::sync::lock;
 
 /// The whole of a server, as its connections see it. It dereferences to its [`Core`].
 ///
@@ -35,6 +36,8 @@ pub struct Server {
     /// Rate limits and load shedding.
     pub(crate) overload: Arc<Overload>,
     pub(crate) monitor: Arc<Monitor>,
+    /// Held while the saved settings change, so that the file and the server get the same order.
+    saving: Mutex<()>,
 }
 
 impl Deref for Server {
@@ -77,18 +80,46 @@ impl Server {
             message_feeds,
             overload,
             monitor,
+            saving: Mutex::default(),
         }
     }
 
-    /// Applies all changes of a `CONFIG SET` to the core and the features, or none.
+    /// Saves a client's change of the settings, and then applies it. It waits for the disk, but
+    /// holds up no reader of the settings meanwhile.
+    pub(crate) fn edit_config(&self, edit: &Edit) -> Result<(), ConfigError> {
+        let _turn = lock(&self.saving);
+        let current = self.config().clone();
+        let changes = current.changes_of(edit);
+        let changed = self.check_changes(&current, &changes)?;
+
+        let dir = &current.dir;
+        let disk = match self.replicaof.store() {
+            Some(store) => Ok(store.location().0.clone()),
+            None => disk::open_plain(dir),
+        };
+        let disk = disk.map_err(|error| ConfigError::Unsaved {
+            path: dir.clone(),
+            reason: error.to_string(),
+        })?;
+        let before = SavedSettings::read(&*disk, dir)?;
+        let after = before.after(edit, &current, &changed);
+
+        // The file is written even if it seems to be equal, because its last write may have failed.
+        let result = after.write(&*disk, dir).and_then(|()| self.change_config(&changes));
+        if result.is_err() {
+            // A refused change should not take effect at the next start.
+            let _ = before.write(&*disk, dir);
+        }
+        result
+    }
+
+    /// Applies all changes to the core and the features, or none. They are not saved.
     ///
     /// # Errors
     ///
     /// The error of the first invalid change.
     pub fn change_config(&self, changes: &[(String, String)]) -> Result<(), ConfigError> {
-        let sets = |wanted| {
-            changes.iter().any(|(name, _)| config::find(name).is_some_and(|one| one.name == wanted))
-        };
+        let sets = |name| config::is_among(name, changes);
         let mut has_new_target = false;
 
         self.core.replace_config(changes, |current, changed| {

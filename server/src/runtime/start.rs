@@ -20,7 +20,7 @@ use crate::cluster::elected::Elected;
 use crate::cluster::forming;
 use crate::cluster::state::Forming;
 use crate::cluster::state::membership_file::MembershipFile;
-use crate::config::{Config, Deployment};
+use crate::config::{Config, Deployment, Edit};
 use crate::connection::Server;
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
@@ -42,13 +42,22 @@ pub struct RunningServer {
     listeners: Vec<Listener>,
 }
 
-/// Starts a node with these settings.
+/// Starts a node with these settings, and those that `CONFIG SET` has saved in its directory.
 ///
 /// # Errors
 ///
 /// If a setting is invalid, an address is in use, or the store cannot be opened.
-pub fn start(config: Config) -> Result<RunningServer> {
-    start_on(config, Vec::new())
+pub fn start(mut config: Config) -> Result<RunningServer> {
+    let disk = disk::open_plain(&config.dir).map_err(strandline_engine::Error::from)?;
+    let has_superseded = config.apply_saved(&*disk)?;
+    let node = start_on(config, Vec::new())?;
+
+    // The file changes only now that the directory is locked. Superseded values would come back if
+    // the configuration were changed back.
+    if has_superseded && let Err(error) = node.server.edit_config(&Edit::Unset(Vec::new())) {
+        tracing::warn!("{error}");
+    }
+    Ok(node)
 }
 
 /// Starts a node on existing listeners, or binds new ones if the list is empty.

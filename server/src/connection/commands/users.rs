@@ -17,8 +17,8 @@ use crate::clients::Next;
 use crate::cluster::commands;
 use crate::cluster::roles::parse_wait;
 use crate::cluster::users::{self, Change, Outcome};
-use crate::config::Deployment;
-use crate::connection::{Connection, Step};
+use crate::config::{Deployment, Edit};
+use crate::connection::{Connection, Step, dispatch};
 use crate::core::Core;
 use crate::core::auth::CONFIRMATION_POLL;
 use crate::core::routing::{Miss, NO_REPLICA};
@@ -264,7 +264,7 @@ pub(in crate::connection) async fn change_users(
             failure = Some(encode_error(NOT_EVERYWHERE));
         }
         if !own.is_empty()
-            && let Err(error) = server.change_config(own)
+            && let Err(error) = dispatch::edit_config(server.clone(), Edit::Set(own.to_vec())).await
         {
             failure = Some(encode_error(&format!("ERR only requirepass was changed: {error}")));
         }

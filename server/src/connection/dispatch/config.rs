@@ -3,9 +3,14 @@
 //! On the forward port, `CONFIG SET` changes the cluster's settings and refuses a node's own. On a
 //! client port it changes that node, as the tools for Redis Cluster and Sentinel expect. Only
 //! `requirepass` is the cluster's on every port, because one open node would serve all data.
+//!
+//! A change of a server's own settings is saved in its directory before it is acknowledged. On a
+//! standalone server, those are all settings.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
+use strandline_node::platform::task;
 use strandline_redis::acl::{self, REQUIREPASS};
 use strandline_redis::commands::object::{help, subcommand_arity, unknown_subcommand};
 use strandline_redis::error::Failure;
@@ -13,7 +18,7 @@ use strandline_redis::resp::{Args, Reply};
 use strandline_redis::state::budget::Budget;
 
 use crate::clients::{Context, Next, Result, error};
-use crate::config::{self, ConfigError, Deployment, Effect, Origin, Owner};
+use crate::config::{self, ConfigError, Deployment, Edit, Effect, Origin, Owner};
 use crate::connection::Server;
 use crate::core::Absence;
 
@@ -36,7 +41,7 @@ pub(super) fn config(
         (b"set", 4..) if args.len().is_multiple_of(2) => {
             return set(server, args, is_for_all, reply);
         }
-        (b"unset", 3..) => return unset(context, args),
+        (b"unset", 3..) => return unset(server, context, args, is_for_all),
         (b"resetstat", 2) => {
             server.stats.reset();
             reply.ok();
@@ -45,6 +50,11 @@ pub(super) fn config(
             return Err(error(
                 "The server does not change its configuration file: CONFIG SET on the forward \
                  port is already durable and replicated",
+            ));
+        }
+        (b"rewrite", 2) if server.config().deployment() == Deployment::Standalone => {
+            return Err(error(
+                "The server does not change its configuration file: CONFIG SET is already durable",
             ));
         }
         (b"rewrite", 2) => {
@@ -62,7 +72,7 @@ pub(super) fn config(
                 "SET <directive> <value> [<directive> <value> ...]",
                 "    Set the configuration <directive>s to <value>s.",
                 "UNSET <directive> [<directive> ...]",
-                "    Remove the cluster's values, so that each node uses its own again.",
+                "    Remove the saved values, so that the configured ones apply again.",
                 "RESETSTAT",
                 "    Reset statistics reported by the INFO command.",
                 "HELP",
@@ -138,9 +148,7 @@ fn set(server: &Server, args: Args<'_>, is_for_all: bool, reply: &mut Reply<'_>)
         }
     }
 
-    // A node that waits for `CLUSTER MEET` is still a server of its own.
-    let is_in_cluster = server.config().deployment() == Deployment::Cluster
-        && !matches!(server.absence(), Some(Absence::Unformed(_)));
+    let is_in_cluster = is_in_cluster(server);
     let is_replicated =
         |name: &str| is_for_all || is_in_cluster && name.eq_ignore_ascii_case(REQUIREPASS);
     let (replicated, own): (Vec<_>, Vec<_>) =
@@ -152,9 +160,32 @@ fn set(server: &Server, args: Args<'_>, is_for_all: bool, reply: &mut Reply<'_>)
         return Ok(Next::Propose { opcode: acl::OPCODE_SET_SETTINGS, arguments, own });
     }
 
+    let current = server.config().clone();
+    if own.iter().filter_map(|(name, _)| config::find(name)).any(|one| current.saves(one)) {
+        server.check_changes(&current, &own).map_err(refused)?;
+        return Ok(Next::Configure(Edit::Set(own)));
+    }
+
     server.change_config(&own).map_err(refused)?;
     reply.ok();
     Ok(Next::Continue)
+}
+
+/// Carries out [`Next::Configure`] on another thread. Returns the text of the error reply.
+pub(in crate::connection) async fn edit_config(
+    server: Arc<Server>,
+    edit: Edit,
+) -> Result<(), String> {
+    let work = move || {
+        server.edit_config(&edit).map_err(|refusal| server.error_of(refused(refusal)).to_string())
+    };
+    task::spawn_blocking(work).await.unwrap_or_else(|_| Err("ERR the server is stopping".into()))
+}
+
+/// A node that waits for `CLUSTER MEET` is still a server of its own.
+fn is_in_cluster(server: &Server) -> bool {
+    server.config().deployment() == Deployment::Cluster
+        && !matches!(server.absence(), Some(Absence::Unformed(_)))
 }
 
 /// Validates changes for the whole cluster, and returns the names and values to store.
@@ -195,14 +226,24 @@ fn is_hash(text: &str) -> bool {
     text.strip_prefix('#').is_some_and(|hash| hash.len() == 64 && hash.bytes().all(is_digit))
 }
 
-fn unset(context: &Context<'_>, args: Args<'_>) -> Result {
+fn unset(server: &Server, context: &Context<'_>, args: Args<'_>, is_for_all: bool) -> Result {
     // Rules that were written for Redis forbid only `SET`.
     if !context.state.login.allows_words(&["config", "set"], acl::Selected::FIRST) {
         return Err(Failure::Refused(acl::Denied::Command("config|set".into()).into()));
     }
-    if context.core.config().deployment() == Deployment::Standalone {
+
+    let is_in_cluster = is_in_cluster(server);
+    let own = args.from(2).map(|name| {
+        let setting = config::find(&String::from_utf8_lossy(name))?;
+        let is_own = !is_for_all && (setting.owner == Owner::Node || !is_in_cluster);
+        (is_own && setting.effect != Effect::Startup).then_some(setting.name)
+    });
+    if let Some(names) = own.collect() {
+        return Ok(Next::Configure(Edit::Unset(names)));
+    }
+    if !is_in_cluster {
         return Err(error(
-            "CONFIG UNSET removes settings of a cluster, but this server is standalone",
+            "CONFIG UNSET failed: it takes only settings that CONFIG SET can change",
         ));
     }
 

@@ -1,0 +1,273 @@
+//! The settings that `CONFIG SET` has changed for this server, which outlast a restart.
+//!
+//! They are kept in the data directory, like PostgreSQL's `postgresql.auto.conf`. They are not in
+//! the store, because a replica or a restored copy must not inherit `backup-to` or `masterauth`.
+//!
+//! The later change wins. A saved value overrides the *configured* one, which comes from the flags,
+//! the environment or the file. But if the operator has since configured another value, that one
+//! applies, and the saved one is forgotten. A value that is merely missing from the configuration
+//! is no such change, so a start without the usual file does not bring back an old password.
+//!
+//! See `docs/format/saved-settings.md`.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use strandline_disk::{Disk, Error as DiskError, OpenMode, replace_file};
+
+use super::{Config, ConfigError, Deployment, Effect, Origin, Owner, Result, Setting, settings};
+
+const FILE: &str = "SAVED-SETTINGS";
+const VERSION: u32 = 1;
+/// The size limit of the file.
+const FILE_LEN_MAX: usize = 1 << 20;
+
+/// The contents of the file.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SavedSettings {
+    version: u32,
+    settings: BTreeMap<String, Saved>,
+}
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Saved {
+    value: String,
+    /// The configured value at the time of the `CONFIG SET`.
+    configured: String,
+}
+
+/// A change of this server's own settings by a client.
+#[derive(Clone)]
+pub(crate) enum Edit {
+    /// `CONFIG SET`, with its names and values.
+    Set(Vec<(String, String)>),
+    /// `CONFIG UNSET`, which returns these settings to their configured values.
+    Unset(Vec<&'static str>),
+}
+
+impl SavedSettings {
+    /// Reads the file in `dir`. Without one, nothing is saved.
+    pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Self> {
+        let path = dir.join(FILE);
+        let unreadable = |source| ConfigError::Unreadable { path: path.clone(), source };
+        let mut bytes = vec![0; FILE_LEN_MAX];
+        let len =
+            match disk.open(&path, OpenMode::Read).and_then(|file| file.read_at(&mut bytes, 0)) {
+                Ok(len) => len,
+                Err(DiskError::Io { source, .. })
+                    if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+                {
+                    return Ok(Self { version: VERSION, settings: BTreeMap::new() });
+                }
+                Err(DiskError::Io { source, .. }) => return Err(unreadable(source)),
+                Err(error) => return Err(unreadable(io::Error::other(error))),
+            };
+
+        // The text of a parser's error can quote a password.
+        let malformed = |line, problem: &str| ConfigError::Malformed {
+            path: path.clone(),
+            line,
+            reason: format!(
+                "{problem}; correct the file, or delete it to give up all changes of CONFIG SET, \
+                 including a new password"
+            ),
+        };
+        let saved: Self = serde_json::from_slice(&bytes[..len])
+            .map_err(|error| malformed(error.line(), "the saved settings are corrupt"))?;
+        if saved.version != VERSION {
+            return Err(malformed(1, "another version of the server has saved these settings"));
+        }
+        Ok(saved)
+    }
+
+    /// Replaces the file in `dir` durably.
+    pub(crate) fn write(&self, disk: &dyn Disk, dir: &Path) -> Result<()> {
+        let path = dir.join(FILE);
+        let unsaved = |reason| ConfigError::Unsaved { path: path.clone(), reason };
+        let mut bytes = serde_json::to_vec_pretty(self).expect("the keys are text");
+        bytes.push(b'\n');
+        if bytes.len() > FILE_LEN_MAX {
+            return Err(unsaved(format!("they are limited to {} MiB", FILE_LEN_MAX >> 20)));
+        }
+        replace_file(disk, &path, &bytes).map_err(|error| unsaved(error.to_string()))
+    }
+
+    /// Returns the settings that are saved once `edit` has turned `current` into `changed`.
+    pub(crate) fn after(&self, edit: &Edit, current: &Config, changed: &Config) -> Self {
+        let mut after = self.clone();
+        after.settings.retain(|name, saved| !current.supersedes(name, saved));
+
+        match edit {
+            Edit::Unset(names) => after.settings.retain(|name, _| !names.contains(&&**name)),
+            Edit::Set(changes) => {
+                for name in settings().filter(|one| current.saves(one)).map(|one| one.name) {
+                    // One setting can change another, as `appendfsync` does with `durability`.
+                    let value = changed.get(name).to_owned();
+                    if super::is_among(name, changes) || value != current.get(name) {
+                        let configured = current.configured(name).to_owned();
+                        after.settings.insert(name.to_owned(), Saved { value, configured });
+                    }
+                }
+            }
+        }
+        after
+    }
+}
+
+impl Config {
+    /// Applies the settings that are saved in the data directory. It is called once, when all
+    /// configured values have been set. Returns whether the file has superseded values.
+    pub(crate) fn apply_saved(&mut self, disk: &dyn Disk) -> Result<bool> {
+        self.configured = Arc::new(self.texts.clone());
+        let origin = Origin::Saved(self.dir.join(FILE));
+        let mut has_superseded = false;
+
+        for (name, saved) in &SavedSettings::read(disk, &self.dir)?.settings {
+            if self.supersedes(name, saved) {
+                tracing::info!(
+                    "{name} has a new configured value, which replaces that of CONFIG SET"
+                );
+                has_superseded = true;
+                continue;
+            }
+
+            self.set(name, &saved.value, origin.clone())?;
+            match self.configured.get(&**name) {
+                Some((value, from)) if *from != Origin::Default && *value != saved.value => {
+                    tracing::warn!(
+                        "the {name} of an earlier CONFIG SET overrides another value from {from}; \
+                         to return to that, run CONFIG UNSET {name}"
+                    );
+                }
+                _ => tracing::info!("{name} keeps the value of an earlier CONFIG SET"),
+            }
+        }
+        Ok(has_superseded)
+    }
+
+    /// Returns whether this server saves a `CONFIG SET` of `setting` in its own directory.
+    ///
+    /// A cluster saves its settings in its map. Changing one of those on a single node is an
+    /// experiment, which must not leave the nodes different for good. A node has its own
+    /// `requirepass` only until it has a cluster.
+    pub(crate) fn saves(&self, setting: &Setting) -> bool {
+        let is_own = self.deployment() == Deployment::Standalone
+            || setting.owner == Owner::Node
+            || setting.name == "requirepass";
+        is_own && setting.effect != Effect::Startup
+    }
+
+    /// Returns the names and values that `edit` sets.
+    pub(crate) fn changes_of(&self, edit: &Edit) -> Vec<(String, String)> {
+        match edit {
+            Edit::Set(changes) => changes.clone(),
+            Edit::Unset(names) => {
+                names.iter().map(|&name| (name.into(), self.configured(name).into())).collect()
+            }
+        }
+    }
+
+    fn configured(&self, name: &str) -> &str {
+        self.configured.get(name).map_or_else(|| self.get(name), |(value, _)| value)
+    }
+
+    /// Returns whether the operator has configured another value since this one was saved.
+    fn supersedes(&self, name: &str, saved: &Saved) -> bool {
+        let configured = self.configured.get(name);
+        configured
+            .is_some_and(|(value, from)| *from != Origin::Default && *value != saved.configured)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_disk::SimulatedDisk;
+    use strandline_disk::simulated::Fault;
+
+    use super::*;
+
+    const DIR: &str = "/node";
+
+    fn start(disk: &dyn Disk, flags: &[(&'static str, &str)]) -> Result<Config> {
+        let mut config = Config::default();
+        for (name, value) in [("dir", DIR)].iter().chain(flags) {
+            config.set(name, value, Origin::Flag(name))?;
+        }
+        config.apply_saved(disk)?;
+        Ok(config)
+    }
+
+    fn set(disk: &dyn Disk, config: &Config, name: &str, value: &str) -> Result<()> {
+        let edit = Edit::Set(vec![(name.into(), value.into())]);
+        let changed = config.with_changes(&config.changes_of(&edit))?;
+        let saved = SavedSettings::read(disk, &config.dir)?;
+        saved.after(&edit, config, &changed).write(disk, &config.dir)
+    }
+
+    fn new_disk(seed: u64) -> Arc<SimulatedDisk> {
+        let disk = SimulatedDisk::new(seed);
+        disk.create_dir_all(DIR.as_ref()).unwrap();
+        disk
+    }
+
+    #[test]
+    fn the_later_of_a_saved_and_a_configured_value_applies() {
+        let disk = new_disk(1);
+        let config = start(&*disk, &[("requirepass", "old")]).unwrap();
+        set(&*disk, &config, "requirepass", "saved").unwrap();
+
+        let password = |flags| start(&*disk, flags).unwrap().get("requirepass").to_owned();
+        assert_eq!(password(&[("requirepass", "old")]), "saved");
+        assert_eq!(password(&[]), "saved");
+        assert_eq!(password(&[("requirepass", "new")]), "new");
+    }
+
+    #[test]
+    fn a_node_of_a_cluster_saves_only_its_own_settings() {
+        let disk = new_disk(1);
+        let flags = [("cluster-enabled", "yes")];
+        let config = start(&*disk, &flags).unwrap();
+        set(&*disk, &config, "timeout", "5").unwrap();
+        set(&*disk, &config, "backup-to", "backups").unwrap();
+
+        let config = start(&*disk, &flags).unwrap();
+        assert_eq!((config.timeout, config.get("backup-to")), (0, "backups"));
+    }
+
+    #[test]
+    fn a_power_cut_keeps_every_acknowledged_change() {
+        for at in 1.. {
+            let disk = new_disk(at);
+            let config = start(&*disk, &[]).unwrap();
+            set(&*disk, &config, "timeout", "1").unwrap();
+            disk.fail_at(disk.operations() + at, Fault::PowerCut);
+            let is_acknowledged = set(&*disk, &config, "timeout", "2").is_ok();
+
+            disk.clear_faults();
+            disk.power_cut();
+            let timeout = start(&*disk, &[]).unwrap().timeout;
+            assert!(timeout == 2 || timeout == 1 && !is_acknowledged, "cut at {at}");
+            if is_acknowledged {
+                return;
+            }
+        }
+    }
+
+    #[test]
+    fn the_golden_file_is_read_and_written_and_a_truncated_one_is_refused() {
+        let golden = include_bytes!("../../testdata/format/v1/saved-settings.json");
+        let disk = new_disk(1);
+        let path = Path::new(DIR).join(FILE);
+        set(&*disk, &start(&*disk, &[]).unwrap(), "backup-to", "/backups").unwrap();
+        let mut written = [0; 1024];
+        let len = disk.open(&path, OpenMode::Read).unwrap().read_at(&mut written, 0).unwrap();
+        assert_eq!(&written[..len], golden);
+        assert_eq!(start(&*disk, &[]).unwrap().get("backup-to"), "/backups");
+
+        replace_file(&*disk, &path, &golden[..golden.len() / 2]).unwrap();
+        assert!(matches!(start(&*disk, &[]), Err(ConfigError::Malformed { .. })));
+    }
+}
