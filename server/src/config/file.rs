@@ -8,12 +8,13 @@
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::{ConfigError, Result};
+use super::{ConfigError, Result, find};
 
 /// One setting in a file.
 #[derive(Debug, PartialEq, Eq)]
@@ -118,7 +119,7 @@ fn parse_redis(path: &Path, text: &str) -> Vec<Result<Assignment>> {
         let parsed = parse_line(content, line).map_err(|reason| ConfigError::Malformed {
             path: path.to_path_buf(),
             line,
-            reason: reason.into(),
+            reason,
         });
 
         if let Ok(Assignment { name, value, .. }) = &parsed
@@ -133,7 +134,7 @@ fn parse_redis(path: &Path, text: &str) -> Vec<Result<Assignment>> {
     assignments
 }
 
-fn parse_line(content: &str, line: usize) -> std::result::Result<Assignment, &'static str> {
+fn parse_line(content: &str, line: usize) -> std::result::Result<Assignment, String> {
     let (name, value) = content.split_once(char::is_whitespace).unwrap_or((content, ""));
     let name = name.to_ascii_lowercase();
     let words = unquote(value).ok_or("unbalanced quotes or an invalid escape sequence")?;
@@ -141,13 +142,45 @@ fn parse_line(content: &str, line: usize) -> std::result::Result<Assignment, &'s
     // A comment after a value would otherwise become part of a path or a password. In the rules of
     // `user`, `#` starts a password hash.
     if name != "user" && words.iter().skip(1).any(|word| word.starts_with('#')) {
-        return Err("a comment must be on a line of its own");
+        return Err("a comment must be on a line of its own".into());
     }
     // The words are split again later, which would turn the rest of a password into rules.
     if name == "user" && words.iter().any(|word| word.contains(char::is_whitespace)) {
-        return Err("a rule cannot contain a space; give such a password as its #hash");
+        return Err("a rule cannot contain a space; give such a password as its #hash".into());
+    }
+    // A setting that does not exist is reported as such.
+    if find(&name).is_some_and(|setting| !word_counts(setting.name).contains(&words.len())) {
+        return Err(format!(
+            "wrong number of arguments for {name}; write \"\" for an empty value, and quote one that \
+             contains a space"
+        ));
     }
     Ok(Assignment { name, value: words.join(" "), line })
+}
+
+/// Returns how many words may follow the name of a setting in redis.conf. A missing word is often
+/// an empty variable of a template, and a surplus one would become part of a password or a path.
+fn word_counts(name: &str) -> RangeInclusive<usize> {
+    match name {
+        "save" => 0..=usize::MAX,
+        "rename-command" => 2..=usize::MAX,
+        "bind"
+        | "client-output-buffer-limit"
+        | "database-rate-limits"
+        | "ignore-warnings"
+        | "join"
+        | "latency-tracking-info-percentiles"
+        | "loadmodule"
+        | "oom-score-adj-values"
+        | "rdma-bind"
+        | "replicaof"
+        | "shutdown-on-sigint"
+        | "shutdown-on-sigterm"
+        | "tls-protocols"
+        | "user"
+        | "user-rate-limits" => 1..=usize::MAX,
+        _ => 1..=1,
+    }
 }
 
 /// Splits a value into words and removes their quotes. Returns `None` if a quote is not closed.
@@ -226,6 +259,27 @@ mod tests {
         ] {
             let error = parse(Path::new("f"), line).remove(0).unwrap_err();
             assert!(error.to_string().contains(expected), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_wrong_number_of_words_in_redis_conf_is_refused() {
+        let parse_second = |line| parse(Path::new("f"), &format!("port 1\n{line}")).remove(1);
+        for line in [
+            "requirepass",
+            "requirepass = tide",
+            "primaryauth high tide",
+            "dir my data",
+            "bind",
+            "slaveof",
+            "include",
+            "rename-command flushall",
+        ] {
+            let error = parse_second(line).unwrap_err().to_string();
+            assert!(error.contains("line 2: wrong number") && !error.contains("tide"), "{error}");
+        }
+        for line in ["requirepass ''", "dir 'my data'", "bind a b", "slaveof a 1", "save"] {
+            assert!(parse_second(line).is_ok(), "{line}");
         }
     }
 
