@@ -550,7 +550,7 @@ fn refused(reason: String) -> Error {
     Error::Refused { reason }
 }
 
-fn now_ms() -> i64 {
+pub(crate) fn now_ms() -> i64 {
     i64::try_from(clock::now_ms()).unwrap_or(i64::MAX)
 }
 

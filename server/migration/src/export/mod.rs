@@ -5,7 +5,9 @@
 //! exchanged. A backup is restored into a temporary directory, and then yields the same snapshot.
 //! So does the directory of a stopped server, except for the keys that damaged tables have lost.
 
-use std::io::{BufWriter, Read, Write};
+mod earlier;
+
+use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -192,7 +194,7 @@ fn export_file(
         );
         return Err(Error::Refused { reason });
     }
-    check_replaceable(path)?;
+    earlier::check_replaceable(path)?;
     // The file gets its name only when it is complete and durable.
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let file = tempfile::Builder::new().prefix(".strandline-export-").tempfile_in(dir);
@@ -235,12 +237,16 @@ fn export_file(
     drop(out);
 
     file.as_file().sync_all().map_err(failed)?;
+    let kept = earlier::keep_if_needed(path, options, &snapshots)?;
     file.persist(path).map_err(|error| failed(error.error))?;
     std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
 
     let is_complete = left_out.files.is_empty() && left_out.keys == 0;
     if options.json {
         let mut json = serde_json::json!({ "keys": keys, "other_databases": others });
+        if let Some(kept) = &kept {
+            json["earlier_export"] = kept.to_string_lossy().into();
+        }
         if args.without_peers {
             json["warning"] = WITHOUT_PEERS.into();
         }
@@ -257,6 +263,9 @@ fn export_file(
         return Ok(is_complete);
     }
     outln!("exported {keys} keys to {}", path.display());
+    if let Some(kept) = &kept {
+        outln!("most keys of the earlier export are gone, so it is kept as {}", kept.display());
+    }
     if let Format::FieldExpiry(family) = format {
         let servers = match family {
             Family::Redis => "Redis 7.4 or later; for Valkey 9, export with --valkey",
@@ -289,26 +298,6 @@ fn print_left_out(left_out: &LeftOut) {
 
 fn names(left_out: &LeftOut) -> Vec<String> {
     left_out.names.iter().map(|name| name.escape_ascii().to_string()).collect()
-}
-
-/// Refuses to replace anything but an earlier export. With `export` typed in place of `import`, the
-/// file may be the only copy of a Redis.
-fn check_replaceable(path: &Path) -> Result<()> {
-    let Ok(found) = path.metadata() else { return Ok(()) };
-    if found.is_file() {
-        let mut start = Vec::new();
-        let read = std::fs::File::open(path).and_then(|file| file.take(10).read_to_end(&mut start));
-        read.map_err(Error::path("read", path))?;
-        if start.is_empty() || Writer::has_written(&start) {
-            return Ok(());
-        }
-    }
-
-    let reason = format!(
-        "{} exists and is not an earlier export; move it away, or choose another file",
-        path.display()
-    );
-    Err(Error::Refused { reason })
 }
 
 /// Returns the oldest format that can hold the keys.
