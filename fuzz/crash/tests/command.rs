@@ -72,6 +72,7 @@ impl Running {
     }
 
     fn witnessed_with(flags: &str, address: &str, dir: &Path) -> Running {
+        std::fs::create_dir_all(dir).unwrap();
         let mut run = Running::start(&format!("disk {flags} --witness {address}"), Some(dir));
         let line = first_line(&mut run.0.stderr);
         assert!(line.contains("cut the power"), "{line}");
@@ -131,8 +132,9 @@ fn a_run_on_a_real_disk_passes_and_leaves_other_files_alone() {
     let dir = temp.path();
     std::fs::write(dir.join("store"), "the user's").unwrap();
 
-    Running::start("disk --mib 16000000", Some(&dir.join("new/data")))
-        .cannot_run("free some space");
+    let (code, _, errors) = Running::start("disk --seconds 1", Some(&dir.join("dta"))).end();
+    assert!(code == Some(2) && errors.contains("name an existing directory"), "{errors}");
+    Running::start("disk --mib 16000000", Some(dir)).cannot_run("free some space");
     let result = Running::start("disk --seconds 1", Some(dir)).has_result(0);
     assert!(result["acknowledged"].as_u64() > Some(0) && result["kills"].as_u64() > Some(0));
     assert_eq!(names_in(dir), ["store"]);

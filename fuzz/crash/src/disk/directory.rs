@@ -81,8 +81,8 @@ pub(super) struct Directory {
     path: PathBuf,
     /// `None` if the file `run` is missing or corrupt.
     id: Option<u64>,
-    /// How many directories above this one the run has created, beginning with `DIR`.
-    created_parents: usize,
+    /// Whether `DIR` is a temporary directory, which is removed together with this one.
+    is_temporary: bool,
     lock: Option<File>,
 }
 
@@ -95,18 +95,25 @@ impl Directory {
             Some(parent) => parent.to_owned(),
             None => strandline_cli_common::temp_dir(None, "fuzz")?.keep(),
         };
+        // A mistyped path would be created on the disk of its parent, and that one would be tested.
+        if !parent.is_dir() {
+            let reason = format!(
+                "{} is missing or is not a directory; use --dir to name an existing directory on the \
+                 disk to test",
+                parent.display()
+            );
+            return Err(Error::Usage { reason });
+        }
+
         let earlier = Directory::find(&parent)?;
         let path = earlier.path.clone();
         if path.symlink_metadata().is_ok() {
             earlier.replace(replaces)?;
         }
 
-        let missing = path.ancestors().skip(1).take_while(|dir| !dir.exists()).count();
-        let created_parents = missing + usize::from(is_temporary);
-        fs::create_dir_all(&parent).map_err(Error::path("create", &parent))?;
         platform::create_private_dir(&path).map_err(Error::path("create", &path))?;
         let id = RandomState::new().hash_one(&path);
-        let mut directory = Directory { path, id: Some(id), created_parents, lock: None };
+        let mut directory = Directory { path, id: Some(id), is_temporary, lock: None };
         match directory.write_id(id) {
             Ok(()) => Ok(directory),
             Err(error) => {
@@ -170,7 +177,7 @@ impl Directory {
         let run = path.join(RUN);
         let file = match File::open(&run) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                return Ok(Directory { path, id: None, created_parents: 0, lock: None });
+                return Ok(Directory { path, id: None, is_temporary: false, lock: None });
             }
             opened => opened.map_err(Error::path("open", &run))?,
         };
@@ -193,7 +200,7 @@ impl Directory {
         (&file).take(17).read_to_end(&mut bytes).map_err(Error::path("read", &run))?;
         let text = str::from_utf8(&bytes).ok().and_then(|text| text.strip_suffix('\n'));
         let id = text.and_then(|text| u64::from_str_radix(text, 16).ok());
-        Ok(Directory { path, id, created_parents: 0, lock: Some(file) })
+        Ok(Directory { path, id, is_temporary: false, lock: Some(file) })
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -271,7 +278,7 @@ impl Directory {
         self.lock = None;
         self.remove_entry(RUN)?;
 
-        for dir in self.path.ancestors().take(1 + self.created_parents) {
+        for dir in self.path.ancestors().take(1 + usize::from(self.is_temporary)) {
             match when_released(|| fs::remove_dir(dir)) {
                 Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {}
                 removed => removed.map_err(Error::path("remove", dir))?,

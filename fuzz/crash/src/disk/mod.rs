@@ -68,7 +68,7 @@ const LOCAL_COPIES: u64 = 3;
 /// The flags of `fuzz disk`.
 #[derive(Debug, Args)]
 pub struct DiskArgs {
-    /// A directory on the disk to test. The run uses only its new subdirectory
+    /// An existing directory on the disk to test. The run uses only its new subdirectory
     /// strandline-fuzz-disk. The default is a temporary directory.
     #[arg(long)]
     dir: Option<PathBuf>,

@@ -70,6 +70,7 @@ def fuzz_round(parsed, disk, witness, rng, sabotage=None, flags=()):
         disk.power_on(rng.getrandbits(32), 0 if sabotage else rng.choice((0, 0.5, 1)))
 
     power_on()
+    os.makedirs(f"{disk.path}/data", exist_ok=True)
     fuzzer = start(parsed, *words, *flags)
     try:
         line = fuzzer.stderr.readline()
