@@ -10,7 +10,7 @@ pub mod import;
 use strandline_client::access::{Access, DEFAULT_NODE};
 
 /// The flags that select the Strandline side of a copy.
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 struct Target {
     /// The client address of any node of the cluster.
     #[arg(long, value_name = "HOST:PORT", default_value = DEFAULT_NODE)]

@@ -679,7 +679,7 @@ impl Destination {
         {
             return Ok(false);
         }
-        self.marker = Some(Marker { key: key.to_vec(), value, checked: Instant::now() });
+        self.watch_marker(key, value);
 
         // Strandline keeps either all acknowledged writes or, on a new disk, not even the marker.
         // At level `memory` it can keep the marker and lose keys that have been compared already.
@@ -687,6 +687,11 @@ impl Destination {
             self.router.allow_restarts();
         }
         Ok(true)
+    }
+
+    /// Makes later writes fail unless the marker still has this value.
+    pub(super) fn watch_marker(&mut self, key: &[u8], value: Vec<u8>) {
+        self.marker = Some(Marker { key: key.to_vec(), value, checked: Instant::now() });
     }
 
     pub(super) fn has_marker(&self) -> bool {

@@ -6,7 +6,7 @@
 //! adds a constant of about 240 million years for a key, and 1,100 years for a hash field. Keys
 //! still disappear, because the source replicates a `DEL` when one expires. The real times are
 //! [restored](super::times) before or at the *switch*, which is the cutover at the end of the
-//! import.
+//! import. If the import ends before that, its [watchdog](super::watchdog) restores them.
 //!
 //! A postponed time of a key is recognized by lying in the range `POSTPONED_MS`. Other times stay
 //! as they are: those after the year 5138, which need no postponing, and those of the keys that the

@@ -21,6 +21,7 @@ use super::follow::{self, Follower};
 use super::load::load;
 use super::resume::{Origin, Progress};
 use super::translate::translate;
+use super::watchdog::Postponed;
 use super::{Options, Report, Snapshot, copy, load_libraries, refuse_unsupported, refused, times};
 
 /// The databases and keys that the destination cannot hold, each with the reason.
@@ -78,6 +79,7 @@ pub(super) fn import(
 
     // A key must not expire before the commands that have extended it are applied.
     let args = &Options { postpones: true, ..args.clone() };
+    progress.note_postponed(Postponed { slots: SlotSet::all(), has_fields: true });
     let bases = &files[..usize::from(base.is_some())];
     let is_repeated = progress.begin(args, origin, bases, destination)?;
     let mut report = Report { is_repeated, ..load_libraries(&libraries, destination)? };

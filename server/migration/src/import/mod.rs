@@ -35,6 +35,7 @@ mod spool;
 mod times;
 mod translate;
 mod verify;
+mod watchdog;
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -65,6 +66,7 @@ pub(crate) use resume::Progress;
 pub(crate) use source::Endpoint;
 use source::{COPY_IS_KEPT, Nodes};
 use spool::Spool;
+use watchdog::Postponed;
 
 /// An error names at most this many unsupported keys.
 const NAMED_KEYS_MAX: usize = 10;
@@ -146,6 +148,10 @@ pub(crate) struct Report {
 
 /// Runs the subcommand. Exits with 1 if the result differs from the source.
 pub fn run(args: &ImportArgs) -> ExitCode {
+    if watchdog::is_this_process() {
+        return error::exit("import", watchdog::run(args).map(|()| true));
+    }
+
     let how = "USER%40DATABASE in the URL and --user USER@DATABASE";
     error::exit(
         "import",
@@ -176,6 +182,7 @@ fn import(args: &ImportArgs) -> Result<Report> {
         Some(source) => copy_server(&options, &source, &mut progress, &mut destination),
         None => files::import(&options, path, &mut progress, &mut destination),
     };
+    progress.end_watchdog(result.is_ok());
     match result {
         Ok(_) => destination.remove_marker()?,
         Err(_) if destination.has_marker() => print_error(format_args!(
@@ -267,6 +274,9 @@ fn copy_and_follow(
         if !progress.has_begun() {
             expiry::check_merged(destination, &slots, has_fields)?;
         }
+    }
+    if args.postpones {
+        progress.note_postponed(Postponed { slots: slots.clone(), has_fields });
     }
 
     let mut nodes = Nodes::new(source);

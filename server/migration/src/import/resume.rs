@@ -19,6 +19,7 @@ use strandline_cli_common::output::print_error;
 
 use super::destination::{Destination, MARKER_CHECK_INTERVAL, command, quote};
 use super::extensions::Positions;
+use super::watchdog::{Orders, Postponed, Watchdog};
 use super::{Options, Snapshot, refused};
 
 pub(super) const MARKER: &str = "strandline-import:unfinished";
@@ -62,6 +63,9 @@ pub(crate) struct Progress {
     source: String,
     /// This exists once keys may have been written.
     marker: Option<Marker>,
+    /// The keys that need a watchdog, until it has been started.
+    unwatched: Option<Postponed>,
+    watchdog: Option<Watchdog>,
 }
 
 impl Progress {
@@ -80,7 +84,7 @@ impl Progress {
 
         let value = destination.read_marker(key.as_bytes())?;
         let marker = value.and_then(|value| serde_json::from_slice(&value).ok());
-        Ok(Progress { key: Some(key.into()), source: source.into(), marker })
+        Ok(Progress { key: Some(key.into()), source: source.into(), marker, ..Progress::default() })
     }
 
     /// Whether the destination may have keys from an earlier attempt.
@@ -104,6 +108,18 @@ impl Progress {
              twice; restore the destination, or delete the keys of the files and the key {}",
             quote(key)
         )))
+    }
+
+    /// Makes [`begin`](Self::begin) start a watchdog for these keys, unless this is an export.
+    pub(super) fn note_postponed(&mut self, postponed: Postponed) {
+        self.unwatched = self.key.is_some().then_some(postponed);
+    }
+
+    /// Waits for the watchdog, if there is one. See [`Watchdog::finish`].
+    pub(super) fn end_watchdog(&mut self, are_times_restored: bool) {
+        if let Some(watchdog) = self.watchdog.take() {
+            watchdog.finish(are_times_restored);
+        }
     }
 
     /// Prepares the destination for `snapshots`, which have been checked. Returns whether it may
@@ -130,6 +146,11 @@ impl Progress {
         let is_resumed = self.marker.as_ref().is_some_and(|earlier| earlier.receipts != receipts);
         let earlier = self.marker.replace(Marker { source: self.source.clone(), origin, receipts });
         self.save(destination)?;
+        if let Some(postponed) = self.unwatched.take() {
+            let receipts = destination.receipt_suffix().to_owned();
+            let orders = Orders { postponed, marker: self.key.clone(), receipts };
+            self.watchdog = Some(Watchdog::start(&orders)?);
+        }
         let Some(earlier) = earlier else { return Ok(false) };
 
         if is_resumed {
@@ -168,6 +189,21 @@ impl Progress {
         }
         Ok(())
     }
+}
+
+/// Returns whether the marker `key` still belongs to the import with these `receipts`. If so, the
+/// writes to `destination` fail once that changes.
+pub(super) fn adopt_marker(
+    key: &[u8],
+    receipts: &str,
+    destination: &mut Destination,
+) -> Result<bool> {
+    let is_own = |value: &Vec<u8>| {
+        serde_json::from_slice(value).is_ok_and(|marker: Marker| marker.receipts == receipts)
+    };
+    let Some(value) = destination.read_marker(key)?.filter(is_own) else { return Ok(false) };
+    destination.watch_marker(key, value);
+    Ok(true)
 }
 
 /// Deletes what an earlier copy has and the snapshots lack. The other keys stay until they are

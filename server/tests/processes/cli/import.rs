@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::{Child, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use rustix::process::{Pid, Signal, kill_process};
 use strandline_redis::encoding::slot::slot_of;
@@ -207,6 +207,68 @@ fn a_failed_import_of_commands_is_repeated_without_running_them_twice() {
         }
         assert_eq!(target.ask("get n"), "1");
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_failed_import_leaves_the_real_expiry_times() {
+    let target = Node::standalone("");
+    let lines = [
+        "set key 1 pxat 4102444800000",
+        "hset hash field 1",
+        "hpexpireat hash 4102444800000 fields 1 field",
+        "rpush key a",
+    ];
+    std::fs::write(target.dir.sibling("in.aof"), lines.map(encode).concat()).unwrap();
+
+    assert_exit(target.admin("import in.aof"), 3, "run it again to resume");
+    assert_eq!(target.ask("pexpiretime key"), "4102444800000");
+    assert_eq!(target.ask("hpexpiretime hash fields 1 field"), "4102444800000");
+}
+
+/// Returns the port of a relay to `port`. A connection gets no more replies once it has sent `word`.
+fn muting_relay(port: u16, word: &'static [u8]) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let own = listener.local_addr().unwrap().port();
+    let relay = move |mut client: TcpStream| {
+        let mut server = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        let is_muted = Arc::new(AtomicBool::new(false));
+        let mut back = (server.try_clone().unwrap(), client.try_clone().unwrap(), is_muted.clone());
+        std::thread::spawn(move || {
+            let mut bytes = [0; 4096];
+            while let Ok(len @ 1..) = back.0.read(&mut bytes) {
+                if !back.2.load(Ordering::SeqCst) {
+                    let _ = back.1.write_all(&bytes[..len]);
+                }
+            }
+        });
+
+        let mut bytes = [0; 4096];
+        while let Ok(len @ 1..) = client.read(&mut bytes) {
+            let has_word = bytes[..len].windows(word.len()).any(|window| window == word);
+            is_muted.fetch_or(has_word, Ordering::SeqCst);
+            let _ = server.write_all(&bytes[..len]);
+        }
+    };
+    std::thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            std::thread::spawn(move || relay(client));
+        }
+    });
+    own
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_killed_import_leaves_the_real_expiry_times() {
+    let target = Node::standalone("");
+    let file = target.dir.sibling("in.aof");
+    std::fs::write(&file, encode("set key unanswered pxat 4102444800000")).unwrap();
+
+    let import = Import::start(file.to_str().unwrap(), muting_relay(target.port, b"unanswered"));
+    await_true("the time is postponed", || target.ask("pexpiretime key").starts_with("76543"));
+    drop(import);
+    target.client().await_answer("pexpiretime key", "4102444800000");
 }
 
 #[test]
