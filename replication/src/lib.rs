@@ -70,7 +70,8 @@ mod golden;
 pub mod group;
 mod ids;
 mod raft;
-mod watermark;
+#[doc(hidden)]
+pub mod watermark;
 
 pub use disk_task::{DiskDone, DiskTask, HUNG_AFTER_US};
 pub use error::{Error, Result};

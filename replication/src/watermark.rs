@@ -1,8 +1,8 @@
 //! A small file that records how far another file has been saved, and so reveals an older copy of it.
 //!
-//! An older copy of `hard-state` or `cluster-map` has valid checksums, and lacks only promises that
-//! no other file mentions. The owner of such a file therefore writes a watermark after each save,
-//! and compares the two when it opens.
+//! An older copy of `hard-state`, `cluster-map` or the server's `replication-state` has valid
+//! checksums, and lacks only promises that no other file mentions. The owner of such a file
+//! therefore writes a watermark after each save, and compares the two when it opens.
 //!
 //! A watermark is written only once the save is durable, and is never synced, so no vote waits for
 //! another sync. It is thus a lower bound: one that is old, damaged or missing can hide an outdated
@@ -22,19 +22,19 @@ const VERSION: u32 = 1;
 
 /// The watermark of one file, which consists of `N` numbers.
 #[derive(Clone, Debug)]
-pub(crate) struct Watermark<const N: usize> {
+pub struct Watermark<const N: usize> {
     /// `None` if the file cannot be created, for example on a full disk.
     file: Option<Arc<dyn File>>,
 }
 
 /// Returns the path of the watermark of the file `watched`.
-pub(crate) fn path_of(watched: &Path) -> PathBuf {
+pub fn path_of(watched: &Path) -> PathBuf {
     watched.with_extension("watermark")
 }
 
 impl<const N: usize> Watermark<N> {
     /// Opens or creates the watermark of the file `watched`.
-    pub(crate) fn open(disk: &dyn Disk, watched: &Path) -> Self {
+    pub fn open(disk: &dyn Disk, watched: &Path) -> Self {
         let path = path_of(watched);
         let file = match disk.open(&path, OpenMode::Write) {
             Err(error) if error.is_not_found() => disk.open(&path, OpenMode::Create),
@@ -44,7 +44,7 @@ impl<const N: usize> Watermark<N> {
     }
 
     /// Returns `None` if the file is empty, torn, corrupt or unreadable.
-    pub(crate) fn read(&self) -> Option<[u64; N]> {
+    pub fn read(&self) -> Option<[u64; N]> {
         let mut bytes = encode([0; N]);
         let len = self.file.as_ref()?.read_at(&mut bytes, 0).ok()?;
         let words = bytes[8..].as_chunks::<8>().0;
@@ -55,7 +55,7 @@ impl<const N: usize> Watermark<N> {
     }
 
     /// Overwrites the watermark. After an error it stays behind, which is safe.
-    pub(crate) fn write(&self, numbers: [u64; N]) {
+    pub fn write(&self, numbers: [u64; N]) {
         if let Some(file) = &self.file {
             let _ = file.write_at(&encode(numbers), 0);
         }

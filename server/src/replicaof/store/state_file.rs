@@ -4,17 +4,22 @@
 //!
 //! ```text
 //! | SLST | version (2) | flags (1) | 0 (1) | crc32 (4) | port (2) | 0 (2) | node (16) |
-//! | full sync (8) | host | setting | password | user | count (4) | id (16), first index (8) ... |
+//! | full sync (8) | host | setting | password | user | revision (8) |
+//! | count (4) | id (16), first index (8) ... |
 //! ```
 //!
 //! A text follows its length (4 bytes). The checksum covers the whole file, with its own field set
 //! to zero.
+//!
+//! An older copy of the file would undo a promotion, and would attribute the entries since then to
+//! the wrong timeline. The revision therefore counts the changes, and a watermark repeats it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_disk::{Disk, OpenMode, replace_file};
 use strandline_engine::{Error, Index, group_dir};
+use strandline_replication::watermark::Watermark;
 
 use super::timeline::{TIMELINES_MAX, Timeline, TimelineHistory};
 use crate::config::{Target, quoted};
@@ -23,11 +28,13 @@ use crate::config::{Target, quoted};
 pub const STATE_FILE: &str = "replication-state";
 
 const MAGIC: [u8; 4] = *b"SLST";
-const VERSION: u16 = 2;
+const VERSION: u16 = 3;
 /// The start of the description of a file in another format.
 const OTHER_VERSION: &str = "format version";
-/// The version without the field `user`. It is still written if that field is empty.
+/// The version without the fields `user` and `revision`.
 const VERSION_WITHOUT_USER: u16 = 1;
+/// The version without the field `revision`.
+const VERSION_WITHOUT_REVISION: u16 = 2;
 const HEADER_LEN: usize = 32;
 /// The longest text field. A host name has at most 253 bytes, but a password can be longer.
 const TEXT_LEN_MAX: usize = 4096;
@@ -76,6 +83,9 @@ pub struct StateFile {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     content: Content,
+    /// The revision of the last save that was attempted.
+    revision: u64,
+    watermark: Watermark<1>,
     /// Whether the file existed when it was opened.
     is_there: bool,
     /// Whether the last save failed and may nevertheless have reached the disk.
@@ -88,14 +98,22 @@ pub struct StateFile {
 ///
 /// If the file is corrupt, has a newer format, or cannot be read.
 pub fn read(disk: &dyn Disk, path: &Path) -> Result<Content, Error> {
+    read_with_revision(disk, path).map(|(content, _)| content)
+}
+
+/// Also returns the revision, unless an operator has written the file.
+fn read_with_revision(disk: &dyn Disk, path: &Path) -> Result<(Content, Option<u64>), Error> {
     let file = disk.open(path, OpenMode::Read)?;
     let len = file.len()?.min(FILE_LEN_MAX);
     let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
     let count = file.read_at(&mut bytes, 0)?;
     if bytes[..count].trim_ascii() == OPERATOR_OVERRIDE {
-        return Ok(Content::default());
+        return Ok((Content::default(), None));
     }
-    decode(&bytes[..count]).map_err(|(offset, reason)| refused(path, offset, &reason))
+
+    let decoded = decode(&bytes[..count]);
+    let (content, revision) = decoded.map_err(|(offset, reason)| refused(path, offset, &reason))?;
+    Ok((content, Some(revision)))
 }
 
 /// Explains how to recover from a lost or corrupt state file.
@@ -156,7 +174,7 @@ impl StateFile {
     ///
     /// # Errors
     ///
-    /// If the file is corrupt, has a newer format, or cannot be read.
+    /// If the file is corrupt or outdated, has a newer format, or cannot be read.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, node: u128) -> Result<Self, Error> {
         let dir = group_dir(dir);
         disk.create_dir_all(&dir)?;
@@ -164,12 +182,24 @@ impl StateFile {
         // A killed process may have renamed the file without syncing the directory. Sync it before
         // relying on the content.
         disk.sync_dir(&dir)?;
+        // The watermark is read first, because another process may still be saving the file.
+        let watermark = Watermark::open(&*disk, &path);
+        let [saved] = watermark.read().unwrap_or([0]);
+
         let is_there = disk.exists(&path)?;
-        let mut content = if is_there { read(&*disk, &path)? } else { Content::default() };
+        let (mut content, revision) =
+            if is_there { read_with_revision(&*disk, &path)? } else { Default::default() };
+        let revision = revision.unwrap_or(saved);
+        if revision < saved {
+            let reason =
+                format!("it is an older copy, with revision {revision} instead of {saved}");
+            return Err(refused(&path, 0, &reason));
+        }
+
         if content.node == 0 {
             content.node = node;
         }
-        Ok(Self { disk, path, content, is_there, save_failed: false })
+        Ok(Self { disk, path, content, revision, watermark, is_there, save_failed: false })
     }
 
     /// Checks that the file existed. It is always saved before the first entry is appended.
@@ -201,10 +231,13 @@ impl StateFile {
         self.path.parent().expect("it was made by joining a name to a directory")
     }
 
-    /// Returns whether the file is missing or corrupt, although it was saved.
+    /// Returns whether the file is missing, corrupt or outdated, although it was saved.
     pub fn is_damaged(&self) -> bool {
-        match read(&*self.disk, &self.path) {
-            Ok(found) => found != self.content,
+        match read_with_revision(&*self.disk, &self.path) {
+            // The next start would refuse an older copy, even one with the same content.
+            Ok((found, revision)) => {
+                found != self.content || revision.map(|one| [one]) < self.watermark.read()
+            }
             // Other errors, such as a lack of descriptors, say nothing about the file.
             Err(Error::Wal(error)) => error.is_not_found() || error.is_unreadable(),
             Err(_) => true,
@@ -224,7 +257,9 @@ impl StateFile {
             return Err(Error::Malformed { what: "password", offset: 0, reason });
         }
         self.save_failed = true;
-        if let Err(error) = replace_file(&*self.disk, &self.path, &encode(&content)) {
+        self.revision += u64::from(content != self.content);
+        if let Err(error) = replace_file(&*self.disk, &self.path, &encode(&content, self.revision))
+        {
             // On a full disk the old file has usually survived.
             let is_old = || {
                 self.disk.sync_dir(self.dir()).is_ok()
@@ -233,18 +268,17 @@ impl StateFile {
             self.save_failed = !(error.is_full() && is_old());
             return Err(error.into());
         }
+        self.watermark.write([self.revision]);
         self.content = content;
         self.save_failed = false;
         Ok(())
     }
 }
 
-fn encode(content: &Content) -> Vec<u8> {
+fn encode(content: &Content, revision: u64) -> Vec<u8> {
     let mut bytes = vec![0; HEADER_LEN];
     bytes[0..4].copy_from_slice(&MAGIC);
-    let user = Some(content.user.as_str()).filter(|user| !user.is_empty());
-    let version = if user.is_some() { VERSION } else { VERSION_WITHOUT_USER };
-    bytes[4..6].copy_from_slice(&version.to_le_bytes());
+    bytes[4..6].copy_from_slice(&VERSION.to_le_bytes());
 
     let flag = |is_on: bool, flag: u8| if is_on { flag } else { 0 };
     bytes[6] = flag(content.follows.is_some(), FOLLOWS)
@@ -256,11 +290,13 @@ fn encode(content: &Content) -> Vec<u8> {
     bytes[16..32].copy_from_slice(&content.node.to_le_bytes());
     bytes.extend_from_slice(&content.copy.unwrap_or_default().0.to_le_bytes());
     let host = content.follows.as_ref().map_or("", |target| target.host.as_str());
-    for text in [host, &content.setting, &content.password].into_iter().chain(user) {
+    for text in [host, &content.setting, &content.password, &content.user] {
         let len = u32::try_from(text.len()).expect("texts are bounded");
         bytes.extend_from_slice(&len.to_le_bytes());
         bytes.extend_from_slice(text.as_bytes());
     }
+    bytes.extend_from_slice(&revision.to_le_bytes());
+
     let count = u32::try_from(content.history.list().len()).expect("timelines are bounded");
     bytes.extend_from_slice(&count.to_le_bytes());
     for timeline in content.history.list() {
@@ -272,8 +308,8 @@ fn encode(content: &Content) -> Vec<u8> {
     bytes
 }
 
-/// Decodes the file, or returns the offset and description of the problem.
-fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
+/// Decodes the content and the revision, or returns the offset and description of the problem.
+fn decode(bytes: &[u8]) -> Result<(Content, u64), (usize, String)> {
     let Some(header) = bytes.first_chunk::<HEADER_LEN>() else {
         let len = bytes.len();
         return Err((len, format!("{len} bytes are too few for the header of {HEADER_LEN}")));
@@ -309,6 +345,7 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     let setting = rest.text()?;
     let password = rest.text()?;
     let user = if version == VERSION_WITHOUT_USER { String::new() } else { rest.text()? };
+    let revision = if version <= VERSION_WITHOUT_REVISION { 0 } else { rest.number(8)? };
 
     let count = usize::try_from(rest.number(4)?).unwrap_or(usize::MAX);
     if count > TIMELINES_MAX {
@@ -331,7 +368,9 @@ fn decode(bytes: &[u8]) -> Result<Content, (usize, String)> {
     let copy = (flags & HAS_FULL_SYNC != 0).then_some(copy);
     let hands_over = flags & HANDS_OVER != 0;
     let had_replica = flags & HAD_REPLICA != 0;
-    Ok(Content { node, follows, hands_over, had_replica, copy, setting, password, user, history })
+    let content =
+        Content { node, follows, hands_over, had_replica, copy, setting, password, user, history };
+    Ok((content, revision))
 }
 
 fn number(bytes: &[u8]) -> u64 {
@@ -450,10 +489,11 @@ mod tests {
         let mut file = state_file(disk.clone()).unwrap();
         let start = disk.operations();
         file.save(content(1)).unwrap();
-        let operations = disk.operations() - start;
+        // The write of the watermark cannot make a save fail.
+        let operations = disk.operations() - start - 1;
 
         // A failed save has reached the disk. The one that undoes it fails at its last operation.
-        replace_file(&*disk, &file.path, &encode(&content(2))).unwrap();
+        replace_file(&*disk, &file.path, &encode(&content(2), 2)).unwrap();
         disk.fail_at(disk.operations() + operations, Fault::Enospc);
         file.save(content(1)).unwrap_err();
         assert!(file.is_saved());
@@ -474,22 +514,38 @@ mod tests {
     }
 
     #[test]
-    fn the_golden_file_with_a_user_is_read_and_written() {
-        let bytes = bytes_of(include_str!("../../../testdata/format/v2/replication-state.txt"));
+    fn the_golden_file_is_read_and_written() {
+        let bytes = bytes_of(include_str!("../../../testdata/format/v3/replication-state.txt"));
         let content = Content { user: "ann".into(), ..content(2) };
-        assert_eq!(decode(&bytes).unwrap(), content);
-        assert_eq!(encode(&content), bytes);
+        assert_eq!(encode(&content, 300), bytes);
+        assert_eq!(decode(&bytes).unwrap(), (content, 300));
     }
 
     #[test]
-    fn the_golden_file_is_read_and_written() {
-        let bytes = bytes_of(include_str!("../../../testdata/format/v1/replication-state.txt"));
-        assert_eq!(decode(&bytes).unwrap(), content(2));
-        // The golden file sets a flag that `encode` never writes, so the flags and checksum differ.
-        let written = encode(&content(2));
-        assert_eq!((&written[..6], &written[12..]), (&bytes[..6], &bytes[12..]));
-        assert_eq!(written[6], FOLLOWS | HAS_FULL_SYNC);
-        assert_eq!(bytes[6], FOLLOWS | UNUSED | HAS_FULL_SYNC);
+    fn the_golden_files_of_earlier_versions_are_read() {
+        let first = bytes_of(include_str!("../../../testdata/format/v1/replication-state.txt"));
+        let second = bytes_of(include_str!("../../../testdata/format/v2/replication-state.txt"));
+        assert_eq!(decode(&first).unwrap(), (content(2), 0));
+        assert_eq!(decode(&second).unwrap(), (Content { user: "ann".into(), ..content(2) }, 0));
+    }
+
+    /// Such a copy made a promoted server follow its old primary again.
+    #[test]
+    fn an_older_copy_is_refused_until_the_operator_replaces_it() {
+        let disk = SimulatedDisk::new(1);
+        let mut file = state_file(disk.clone()).unwrap();
+        file.save(content(1)).unwrap();
+        let older = disk.visible_content(&file.path).unwrap();
+        file.save(Content { follows: None, ..content(2) }).unwrap();
+
+        replace_file(&*disk, &file.path, &older).unwrap();
+        assert!(file.is_damaged());
+        let refused = state_file(disk.clone()).unwrap_err().to_string();
+        assert!(refused.contains("older copy") && refused.contains("echo primary"), "{refused}");
+
+        replace_file(&*disk, &file.path, b"primary\n").unwrap();
+        state_file(disk.clone()).unwrap().save(content(3)).unwrap();
+        assert_eq!(state_file(disk).unwrap().get(), &content(3));
     }
 
     #[test]
@@ -526,8 +582,8 @@ mod tests {
 
     #[test]
     fn every_truncation_and_every_flipped_bit_is_refused() {
-        let bytes = encode(&content(2));
-        assert_eq!(decode(&bytes).unwrap(), content(2));
+        let bytes = encode(&content(2), 1);
+        assert_eq!(decode(&bytes).unwrap(), (content(2), 1));
         for len in 0..bytes.len() {
             assert!(decode(&bytes[..len]).is_err(), "cut at {len}");
         }
