@@ -25,7 +25,7 @@ use crate::core::Core;
 use crate::core::stores::admission_flags::NO_REPLICAS;
 
 /// The names of all checks.
-pub(super) const CHECKS: [&str; 17] = [
+pub(super) const CHECKS: [&str; 18] = [
     "backup-access",
     "backup-location",
     "backup-space",
@@ -43,6 +43,7 @@ pub(super) const CHECKS: [&str; 17] = [
     "read-only",
     "set-aside",
     "udp",
+    "unwritable-map",
 ];
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -135,6 +136,9 @@ pub(super) fn of_service(monitor: &Monitor) -> Failures {
         let wanted = monitor.core.config().min_replicas_to_write;
         let reason = format!("too few replicas are connected (min-replicas-to-write is {wanted})");
         failures.insert("min-replicas-to-write", reason);
+    }
+    if let Some(error) = monitor.core.node().and_then(|node| node.map_save_failure()) {
+        failures.insert("unwritable-map", format!("it cannot save its cluster map: {error}"));
     }
     failures.extend(of_in_sync(&monitor.core).map(|reason| ("min-in-sync", reason)));
     failures

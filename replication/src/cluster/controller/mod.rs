@@ -368,6 +368,21 @@ impl Controller {
         self.lease.end_us()
     }
 
+    /// The error of the last save of the file, if it has failed. This node then neither votes on a
+    /// change of the map nor adopts one.
+    pub fn save_failure(&self) -> Option<&str> {
+        self.file.failure()
+    }
+
+    /// Writes the file again after a [failure](Self::save_failure). Without that, a map that does
+    /// not change would never show that the cause has gone.
+    pub fn retry_save(&mut self, effects: &mut ControlEffects) {
+        if self.file.failure().is_some() && !self.file.is_saving() {
+            self.file.save(self.file.get().clone(), Purpose::Retry, self.now_us);
+            self.file.hand_over(&mut effects.disk_tasks);
+        }
+    }
+
     /// Handles one input and adds its consequences to `effects`. It never waits for the disk.
     /// `steady_us` is the time on a monotonic clock that keeps running while the process is paused.
     ///
@@ -719,7 +734,7 @@ impl Controller {
             (Purpose::Adopt { force_token: Some(token) }, Err(_)) => {
                 effects.results.push((token, Err(ChangeError::Unknown)));
             }
-            (_, Err(_)) => {}
+            (Purpose::Retry, _) | (_, Err(_)) => {}
         }
         result
     }

@@ -29,6 +29,8 @@ pub(super) enum Purpose {
     Reply { to: NodeId, via: NodeId, reply: Message },
     /// The use of a new map, and the operator's request if it was forced.
     Adopt { force_token: Option<u64> },
+    /// Nothing. The record that is in effect is written again after a failure.
+    Retry,
 }
 
 /// An input that waits for the end of a save.
@@ -54,6 +56,8 @@ pub(super) struct Saver {
     record: Record,
     /// Whether both copies in the file are known to hold `record`.
     is_settled: bool,
+    /// The error of the last save, if it has failed.
+    failure: Option<String>,
     save: Option<Save>,
     deferred: VecDeque<Deferred>,
 }
@@ -65,6 +69,7 @@ impl Saver {
             is_settled: file.is_settled(),
             file: Arc::new(Mutex::new(file)),
             tasks: DiskTasks::default(),
+            failure: None,
             save: None,
             deferred: VecDeque::new(),
         }
@@ -77,6 +82,10 @@ impl Saver {
 
     pub(super) fn has_saved(&self, record: &Record) -> bool {
         self.is_settled && self.record == *record
+    }
+
+    pub(super) fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
     }
 
     pub(super) fn is_saving(&self) -> bool {
@@ -109,6 +118,7 @@ impl Saver {
         let Save { record, purpose, .. } = self.save.take()?;
 
         self.is_settled = result.is_ok();
+        self.failure = result.as_ref().err().map(ToString::to_string);
         if result.is_ok() {
             self.record = record;
         } else {

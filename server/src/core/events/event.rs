@@ -265,7 +265,10 @@ impl Event {
         use Event::*;
         if let CheckFailed { check, .. } = self {
             return self.severity() < Severity::Critical
-                && !matches!(check.as_str(), "cluster-map" | "following" | "inodes");
+                && !matches!(
+                    check.as_str(),
+                    "cluster-map" | "following" | "inodes" | "unwritable-map"
+                );
         }
         matches!(
             self,
@@ -566,6 +569,11 @@ fn advice_for_check(check: &str) -> Option<&'static str> {
              no write is missing. No restart is needed."
         }
         "udp" => "Open its peer port for UDP too. Heartbeats use TCP meanwhile.",
+        "unwritable-map" => {
+            "Check its disk, and the permissions of its data directory and of the file \
+             `cluster-map`. It takes no part in changes of members, slots or users meanwhile. No \
+             restart is needed."
+        }
         _ => return None,
     })
 }

@@ -63,6 +63,9 @@ const REQUEST_COST: usize = 1024;
 /// heartbeats meanwhile.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// A map file that could not be saved is written again at this interval.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 /// An error that persists is logged at this interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -114,6 +117,8 @@ pub(crate) struct Control {
     map: watch::Sender<Option<Arc<ClusterMap>>>,
     liveness: watch::Sender<Arc<Liveness>>,
     round_trips: Mutex<Arc<RoundTrips>>,
+    /// See [`Controller::save_failure`].
+    save_failure: Mutex<Option<String>>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -134,6 +139,7 @@ impl Control {
             map: watch::Sender::new(Some(controller.map().clone())),
             liveness: watch::Sender::default(),
             round_trips: Mutex::default(),
+            save_failure: Mutex::default(),
             thread: Mutex::default(),
         });
         (control, received)
@@ -284,6 +290,10 @@ impl Control {
         lock(&self.round_trips).clone()
     }
 
+    pub(crate) fn save_failure(&self) -> Option<String> {
+        lock(&self.save_failure).clone()
+    }
+
     #[cfg(test)]
     pub(super) fn set_liveness(&self, liveness: Liveness) {
         self.liveness.send_replace(Arc::new(liveness));
@@ -340,6 +350,7 @@ impl ControlDriver {
     fn serve(&mut self, requests: &Receiver<Request>) -> Request {
         let _keeps_time = blocking::forbid();
         let mut next_tick = Instant::now() + CONTROL_TICK;
+        let mut next_retry = next_tick;
         loop {
             if let Ok(request) = requests.recv_deadline(next_tick) {
                 let queued = self.control.inbox_bytes.fetch_sub(request.cost(), Ordering::Relaxed);
@@ -379,6 +390,21 @@ impl ControlDriver {
                 self.step(ControlInput::Tick);
                 *lock(&self.control.round_trips) = Arc::new(self.controller.round_trips());
             }
+            if now >= next_retry {
+                next_retry = now + RETRY_INTERVAL;
+                self.review_saving();
+            }
+        }
+    }
+
+    /// Publishes whether the map file can be saved, and tries again if it cannot.
+    fn review_saving(&mut self) {
+        *lock(&self.control.save_failure) = self.controller.save_failure().map(str::to_owned);
+
+        let mut effects = ControlEffects::default();
+        self.controller.retry_save(&mut effects);
+        for task in effects.disk_tasks {
+            self.disk.submit(task);
         }
     }
 
