@@ -113,6 +113,8 @@ pub(crate) struct Control {
     directory: DirectoryId,
     /// Why the node has stopped serving.
     fenced: OnceLock<String>,
+    /// The map with which the node has started.
+    first_map: Arc<ClusterMap>,
     /// `None` once the node is fenced.
     map: watch::Sender<Option<Arc<ClusterMap>>>,
     liveness: watch::Sender<Arc<Liveness>>,
@@ -136,6 +138,7 @@ impl Control {
             is_authenticated,
             directory: controller.directory(),
             fenced: OnceLock::new(),
+            first_map: controller.map().clone(),
             map: watch::Sender::new(Some(controller.map().clone())),
             liveness: watch::Sender::default(),
             round_trips: Mutex::default(),
@@ -276,6 +279,10 @@ impl Control {
 
     pub(crate) fn map(&self) -> Option<Arc<ClusterMap>> {
         self.map.borrow().clone()
+    }
+
+    pub(crate) fn first_map(&self) -> &Arc<ClusterMap> {
+        &self.first_map
     }
 
     pub(crate) fn watch_map(&self) -> watch::Receiver<Option<Arc<ClusterMap>>> {
