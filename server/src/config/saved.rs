@@ -8,7 +8,11 @@
 //! applies, and the saved one is forgotten. A value that is merely missing from the configuration
 //! is no such change, so a start without the usual file does not bring back an old password.
 //!
-//! See `docs/format/saved-settings.md`.
+//! The file is JSON, so that an operator can remove a value with which the server does not start:
+//!
+//! ```json
+//! { "version": 1, "settings": { "timeout": { "value": "60", "configured": "0" } } }
+//! ```
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
