@@ -87,8 +87,8 @@ pub(crate) enum Next {
     Pause(u64),
     /// Waits until enough replicas have the client's writes, and replies with their number.
     Replicas(Wait),
-    /// Saves and applies a change of this server's own settings, and sends the reply.
-    Configure(Edit),
+    /// Saves a change of this server's own settings, and sends the reply.
+    SaveConfig(Edit),
     /// Changes the replicated users or settings with this request, and sends the reply. If that
     /// succeeds, it also applies the changes in `own` to this node's settings.
     Propose { opcode: u16, arguments: Vec<String>, own: Vec<(String, String)> },

@@ -146,7 +146,7 @@ pub enum ConfigError {
         source: std::io::Error,
     },
     /// A `CONFIG SET` cannot be made to outlast a restart.
-    #[error("cannot save the settings in {}: {reason}; repeat the command once that is fixed", path.display())]
+    #[error("cannot save the settings in {}: {reason}", path.display())]
     Unsaved {
         /// The path of the file.
         path: PathBuf,

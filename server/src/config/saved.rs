@@ -22,7 +22,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use strandline_disk::{Disk, Error as DiskError, OpenMode, replace_file};
 
-use super::{Config, ConfigError, Deployment, Effect, Origin, Owner, Result, Setting, settings};
+use super::{Config, ConfigError, Deployment, Effect, Origin, Owner, Result, is_among, settings};
 
 const FILE: &str = "SAVED-SETTINGS";
 const VERSION: u32 = 1;
@@ -30,26 +30,25 @@ const VERSION: u32 = 1;
 const FILE_LEN_MAX: usize = 1 << 20;
 
 /// The contents of the file.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 pub(crate) struct SavedSettings {
     version: u32,
     settings: BTreeMap<String, Saved>,
 }
 
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Saved {
     value: String,
     /// The configured value at the time of the `CONFIG SET`.
     configured: String,
 }
 
-/// A change of this server's own settings by a client.
-#[derive(Clone)]
+/// A change of the saved settings.
 pub(crate) enum Edit {
-    /// `CONFIG SET`, with its names and values.
-    Set(Vec<(String, String)>),
-    /// `CONFIG UNSET`, which returns these settings to their configured values.
-    Unset(Vec<&'static str>),
+    /// Saves the present values of these settings.
+    Save(Vec<&'static str>),
+    /// Forgets the saved values of these settings.
+    Forget(Vec<&'static str>),
 }
 
 impl SavedSettings {
@@ -99,25 +98,16 @@ impl SavedSettings {
         replace_file(disk, &path, &bytes).map_err(|error| unsaved(error.to_string()))
     }
 
-    /// Returns the settings that are saved once `edit` has turned `current` into `changed`.
-    pub(crate) fn after(&self, edit: &Edit, current: &Config, changed: &Config) -> Self {
-        let mut after = self.clone();
-        after.settings.retain(|name, saved| !current.supersedes(name, saved));
-
+    /// Makes an `edit` for a server that runs with `config`, and drops the superseded values.
+    pub(crate) fn edit(&mut self, edit: &Edit, config: &Config) {
+        self.settings.retain(|name, saved| !config.supersedes(name, saved));
         match edit {
-            Edit::Unset(names) => after.settings.retain(|name, _| !names.contains(&&**name)),
-            Edit::Set(changes) => {
-                for name in settings().filter(|one| current.saves(one)).map(|one| one.name) {
-                    // One setting can change another, as `appendfsync` does with `durability`.
-                    let value = changed.get(name).to_owned();
-                    if super::is_among(name, changes) || value != current.get(name) {
-                        let configured = current.configured(name).to_owned();
-                        after.settings.insert(name.to_owned(), Saved { value, configured });
-                    }
-                }
-            }
+            Edit::Save(names) => self.settings.extend(names.iter().map(|&name| {
+                let value = config.get(name).into();
+                (name.into(), Saved { value, configured: config.configured(name).into() })
+            })),
+            Edit::Forget(names) => self.settings.retain(|name, _| !names.contains(&&**name)),
         }
-        after
     }
 }
 
@@ -152,29 +142,26 @@ impl Config {
         Ok(has_superseded)
     }
 
-    /// Returns whether this server saves a `CONFIG SET` of `setting` in its own directory.
-    ///
-    /// A cluster saves its settings in its map. Changing one of those on a single node is an
-    /// experiment, which must not leave the nodes different for good. A node has its own
-    /// `requirepass` only until it has a cluster.
-    pub(crate) fn saves(&self, setting: &Setting) -> bool {
-        let is_own = self.deployment() == Deployment::Standalone
-            || setting.owner == Owner::Node
-            || setting.name == "requirepass";
-        is_own && setting.effect != Effect::Startup
+    /// Returns what this server must save in its own directory if a `CONFIG SET` with `changes` turns
+    /// these settings into the `changed` ones.
+    pub(crate) fn edit_for(&self, changes: &[(String, String)], changed: &Config) -> Option<Edit> {
+        // A cluster saves its settings in its map. Changing one of those on a single node is an
+        // experiment, which must not leave the nodes different for good. A node has its own
+        // `requirepass` only until it has a cluster.
+        let is_standalone = self.deployment() == Deployment::Standalone;
+        let own = settings().filter(|setting| {
+            let is_own = setting.owner == Owner::Node || setting.name == "requirepass";
+            (is_standalone || is_own) && setting.effect != Effect::Startup
+        });
+
+        // One setting can change another, as `appendfsync` does with `durability`.
+        let is_set = |name: &&str| is_among(name, changes) || changed.get(name) != self.get(name);
+        let names: Vec<_> = own.map(|setting| setting.name).filter(is_set).collect();
+        (!names.is_empty()).then_some(Edit::Save(names))
     }
 
-    /// Returns the names and values that `edit` sets.
-    pub(crate) fn changes_of(&self, edit: &Edit) -> Vec<(String, String)> {
-        match edit {
-            Edit::Set(changes) => changes.clone(),
-            Edit::Unset(names) => {
-                names.iter().map(|&name| (name.into(), self.configured(name).into())).collect()
-            }
-        }
-    }
-
-    fn configured(&self, name: &str) -> &str {
+    /// Returns the value that the flags, the environment or the file gave a setting at start-up.
+    pub(crate) fn configured(&self, name: &str) -> &str {
         self.configured.get(name).map_or_else(|| self.get(name), |(value, _)| value)
     }
 
@@ -205,10 +192,12 @@ mod tests {
     }
 
     fn set(disk: &dyn Disk, config: &Config, name: &str, value: &str) -> Result<()> {
-        let edit = Edit::Set(vec![(name.into(), value.into())]);
-        let changed = config.with_changes(&config.changes_of(&edit))?;
-        let saved = SavedSettings::read(disk, &config.dir)?;
-        saved.after(&edit, config, &changed).write(disk, &config.dir)
+        let changes = [(name.into(), value.into())];
+        let changed = config.with_changes(&changes)?;
+        let Some(edit) = config.edit_for(&changes, &changed) else { return Ok(()) };
+        let mut saved = SavedSettings::read(disk, &config.dir)?;
+        saved.edit(&edit, &changed);
+        saved.write(disk, &config.dir)
     }
 
     fn new_disk(seed: u64) -> Arc<SimulatedDisk> {

@@ -599,10 +599,10 @@ impl Connection {
                 self.output.extend(counted.unwrap_or_else(|miss| encode_error(&miss.text)));
                 return !lanes::is_let_go(self);
             }
-            Next::Configure(edit) => {
-                let edited = Box::pin(dispatch::edit_config(self.server.clone(), edit)).await;
+            Next::SaveConfig(edit) => {
+                let saved = Box::pin(dispatch::save_config(self.server.clone(), edit)).await;
                 let mut reply = Reply::new(&mut self.output, self.state.protocol);
-                match edited {
+                match saved {
                     Ok(()) => reply.ok(),
                     Err(error) => reply.error(&error),
                 }

@@ -36,7 +36,7 @@ pub struct Server {
     /// Rate limits and load shedding.
     pub(crate) overload: Arc<Overload>,
     pub(crate) monitor: Arc<Monitor>,
-    /// Held while the saved settings change, so that the file and the server get the same order.
+    /// Held while the saved settings change, so that older values never replace newer ones.
     saving: Mutex<()>,
 }
 
@@ -84,33 +84,33 @@ impl Server {
         }
     }
 
-    /// Saves a client's change of the settings, and then applies it. It waits for the disk, but
-    /// holds up no reader of the settings meanwhile.
-    pub(crate) fn edit_config(&self, edit: &Edit) -> Result<(), ConfigError> {
+    /// Edits the settings that outlast a restart. It waits for the disk, but holds up no reader of
+    /// the settings meanwhile.
+    pub(crate) fn save_config(&self, edit: &Edit) -> Result<(), ConfigError> {
         let _turn = lock(&self.saving);
-        let current = self.config().clone();
-        let changes = current.changes_of(edit);
-        let changed = self.check_changes(&current, &changes)?;
-
-        let dir = &current.dir;
+        let config = self.config().clone();
         let disk = match self.replicaof.store() {
-            Some(store) => Ok(store.location().0.clone()),
-            None => disk::open_plain(dir),
+            Some(store) => store.location().0.clone(),
+            None => disk::open_plain(&config.dir).map_err(|error| ConfigError::Unsaved {
+                path: config.dir.clone(),
+                reason: error.to_string(),
+            })?,
         };
-        let disk = disk.map_err(|error| ConfigError::Unsaved {
-            path: dir.clone(),
-            reason: error.to_string(),
-        })?;
-        let before = SavedSettings::read(&*disk, dir)?;
-        let after = before.after(edit, &current, &changed);
 
-        // The file is written even if it seems to be equal, because its last write may have failed.
-        let result = after.write(&*disk, dir).and_then(|()| self.change_config(&changes));
-        if result.is_err() {
-            // A refused change should not take effect at the next start.
-            let _ = before.write(&*disk, dir);
-        }
-        result
+        let mut saved = SavedSettings::read(&*disk, &config.dir)?;
+        saved.edit(edit, &config);
+        saved.write(&*disk, &config.dir)
+    }
+
+    /// Like [`change_config`](Self::change_config), and returns what must then be
+    /// [saved](Self::save_config).
+    pub(crate) fn set_config(
+        &self,
+        changes: &[(String, String)],
+    ) -> Result<Option<Edit>, ConfigError> {
+        let before = self.config().clone();
+        self.change_config(changes)?;
+        Ok(before.edit_for(changes, &before.with_changes(changes)?))
     }
 
     /// Applies all changes to the core and the features, or none. They are not saved.

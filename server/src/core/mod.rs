@@ -507,26 +507,16 @@ impl Core {
         accept: impl FnOnce(&Config, &Config) -> Result<(), ConfigError>,
     ) -> Result<(), ConfigError> {
         let mut current = write(&self.config);
-        let changed = self.check_changes(&current, changes)?;
+        let changed = current.with_changes(changes)?;
+        if changes.iter().any(|(name, _)| name.eq_ignore_ascii_case("requirepass")) {
+            self.check_requirepass(&changed)?;
+        }
         accept(&current, &changed)?;
 
         changed.warn_about_unused(&current);
         *current = changed;
         self.take_effect(&current);
         Ok(())
-    }
-
-    /// Returns the settings that a `CONFIG SET` would make of the `current` ones.
-    pub(crate) fn check_changes(
-        &self,
-        current: &Config,
-        changes: &[(String, String)],
-    ) -> Result<Config, ConfigError> {
-        let changed = current.with_changes(changes)?;
-        if crate::config::is_among("requirepass", changes) {
-            self.check_requirepass(&changed)?;
-        }
-        Ok(changed)
     }
 
     /// Applies the cluster's settings if they have changed, and then passes all to `configure`.

@@ -54,7 +54,7 @@ pub fn start(mut config: Config) -> Result<RunningServer> {
 
     // The file changes only now that the directory is locked. Superseded values would come back if
     // the configuration were changed back.
-    if has_superseded && let Err(error) = node.server.edit_config(&Edit::Unset(Vec::new())) {
+    if has_superseded && let Err(error) = node.server.save_config(&Edit::Forget(Vec::new())) {
         tracing::warn!("{error}");
     }
     Ok(node)

@@ -17,7 +17,7 @@ use crate::clients::Next;
 use crate::cluster::commands;
 use crate::cluster::roles::parse_wait;
 use crate::cluster::users::{self, Change, Outcome};
-use crate::config::{Deployment, Edit};
+use crate::config::Deployment;
 use crate::connection::{Connection, Step, dispatch};
 use crate::core::Core;
 use crate::core::auth::CONFIRMATION_POLL;
@@ -263,10 +263,13 @@ pub(in crate::connection) async fn change_users(
         {
             failure = Some(encode_error(NOT_EVERYWHERE));
         }
-        if !own.is_empty()
-            && let Err(error) = dispatch::edit_config(server.clone(), Edit::Set(own.to_vec())).await
-        {
-            failure = Some(encode_error(&format!("ERR only requirepass was changed: {error}")));
+        if !own.is_empty() {
+            let changed = match server.set_config(own) {
+                Ok(Some(edit)) => dispatch::save_config(server.clone(), edit).await,
+                Ok(None) => Ok(()),
+                Err(error) => Err(format!("ERR only requirepass was changed: {error}")),
+            };
+            failure = changed.err().map(|text| encode_error(&text)).or(failure);
         }
     }
 

@@ -160,26 +160,26 @@ fn set(server: &Server, args: Args<'_>, is_for_all: bool, reply: &mut Reply<'_>)
         return Ok(Next::Propose { opcode: acl::OPCODE_SET_SETTINGS, arguments, own });
     }
 
-    let current = server.config().clone();
-    if own.iter().filter_map(|(name, _)| config::find(name)).any(|one| current.saves(one)) {
-        server.check_changes(&current, &own).map_err(refused)?;
-        return Ok(Next::Configure(Edit::Set(own)));
+    if let Some(edit) = server.set_config(&own).map_err(refused)? {
+        return Ok(Next::SaveConfig(edit));
     }
-
-    server.change_config(&own).map_err(refused)?;
     reply.ok();
     Ok(Next::Continue)
 }
 
-/// Carries out [`Next::Configure`] on another thread. Returns the text of the error reply.
-pub(in crate::connection) async fn edit_config(
+/// Carries out [`Next::SaveConfig`] on another thread. Returns the text of the error reply.
+///
+/// A change is not undone if it cannot be saved. A leaked password must be replaceable even while
+/// the disk is failing.
+pub(in crate::connection) async fn save_config(
     server: Arc<Server>,
     edit: Edit,
 ) -> Result<(), String> {
-    let work = move || {
-        server.edit_config(&edit).map_err(|refusal| server.error_of(refused(refusal)).to_string())
-    };
-    task::spawn_blocking(work).await.unwrap_or_else(|_| Err("ERR the server is stopping".into()))
+    let save = move || server.save_config(&edit).map_err(|error| error.to_string());
+    let saved = task::spawn_blocking(save).await.unwrap_or(Err("the server is stopping".into()));
+    saved.map_err(|reason| {
+        format!("ERR the change is in effect, but a restart can undo it: {reason}; repeat it later")
+    })
 }
 
 /// A node that waits for `CLUSTER MEET` is still a server of its own.
@@ -238,8 +238,10 @@ fn unset(server: &Server, context: &Context<'_>, args: Args<'_>, is_for_all: boo
         let is_own = !is_for_all && (setting.owner == Owner::Node || !is_in_cluster);
         (is_own && setting.effect != Effect::Startup).then_some(setting.name)
     });
-    if let Some(names) = own.collect() {
-        return Ok(Next::Configure(Edit::Unset(names)));
+    if let Some(names) = own.collect::<Option<Vec<_>>>() {
+        let configured = |&name: &&str| (name.into(), server.config().configured(name).into());
+        server.change_config(&Vec::from_iter(names.iter().map(configured))).map_err(refused)?;
+        return Ok(Next::SaveConfig(Edit::Forget(names)));
     }
     if !is_in_cluster {
         return Err(error(

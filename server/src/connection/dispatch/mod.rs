@@ -28,7 +28,7 @@ use crate::{backup, export, replicaof};
 
 pub(crate) use self::all_nodes::execute_on_all_nodes;
 pub(crate) use self::command::describe_commands;
-pub(super) use self::config::edit_config;
+pub(super) use self::config::save_config;
 
 /// Executes a command that needs only the core and the client's state.
 type PlainHandler = fn(&mut Context<'_>, Args<'_>, &mut Reply<'_>) -> Result;
