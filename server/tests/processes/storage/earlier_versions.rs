@@ -79,11 +79,12 @@ pub(super) fn version_dir() -> PathBuf {
     testdata().join(format!("version-{}", ClusterVersion::NEWEST.0))
 }
 
-/// Returns the archive with this name of every version that has one.
+/// Returns the archive with this name of every version that has one, the oldest first.
 pub(super) fn archives(name: &str) -> Vec<PathBuf> {
     let versions = std::fs::read_dir(testdata()).unwrap();
     let archives = versions.map(|version| version.unwrap().path().join(name));
-    let archives: Vec<_> = archives.filter(|archive| archive.exists()).collect();
+    let mut archives: Vec<_> = archives.filter(|archive| archive.exists()).collect();
+    archives.sort();
     assert!(!archives.is_empty());
     archives
 }
@@ -300,7 +301,9 @@ fn fill(node: &Node) {
 
 pub(super) fn pack(dir: &Path, archive: &Path) {
     let mut tar = clean_command("tar");
-    tar.args(["--exclude=RESERVE", "--owner=0", "--group=0", "--numeric-owner", "-czf"]);
+    // `BACKUP-HISTORY` names this host, and would make the unpacked stores count as copies.
+    tar.args(["--exclude=RESERVE", "--exclude=BACKUP-HISTORY"]);
+    tar.args(["--owner=0", "--group=0", "--numeric-owner", "-czf"]);
     assert!(tar.arg(archive).arg("-C").arg(dir).arg(".").status().unwrap().success());
 }
 

@@ -81,7 +81,6 @@ fn write_local(dir: &Path, (name, has_zstd, has_prefixes): (&str, bool, bool)) {
     }
 
     let db = options.durability(Durability::Memory).open(dir.join(name)).unwrap();
-    let mut archiver = db.archiver(&encrypted(dir, name)).unwrap();
     for (keyspace, count) in KEYSPACES {
         let keyspace = db.keyspace(keyspace).unwrap();
         for (key, value) in pairs(count) {
@@ -89,9 +88,8 @@ fn write_local(dir: &Path, (name, has_zstd, has_prefixes): (&str, bool, bool)) {
         }
         // Only the last level uses zstd.
         keyspace.compact_range(..).unwrap();
-        archiver.backup(&Progress::default()).unwrap();
     }
-    drop(archiver);
+    db.archiver(&encrypted(dir, name)).unwrap().backup(&Progress::default()).unwrap();
     db.close().unwrap();
 }
 
@@ -188,7 +186,9 @@ fn formats_of(name: &str, bytes: &[u8]) -> Vec<String> {
         }
         [b'{', ..] => {
             let json: serde_json::Value = serde_json::from_slice(bytes).unwrap();
-            let kind = if json.get("sha256").is_some() { "backup object" } else { name };
+            // The objects of a backup have numbers in their names, and share one version.
+            let is_object = json.get("sha256").is_some() && name.ends_with(".json");
+            let kind = if is_object { "backup object" } else { name };
             vec![format!("{kind} {}", json["version"])]
         }
         _ => Vec::new(),
@@ -216,7 +216,8 @@ fn kept_formats(path: &Path) -> BTreeSet<String> {
 
 #[test]
 fn every_format_that_this_program_writes_has_a_kept_sample() {
-    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/testdata/releases");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let releases = root.join("tests/testdata/releases");
     for version in 1..=ClusterVersion::NEWEST.0 {
         assert!(releases.join(format!("version-{version}.tar.gz")).exists(), "version {version}");
     }
@@ -235,7 +236,9 @@ fn every_format_that_this_program_writes_has_a_kept_sample() {
         written.extend(formats_below(&node.dir.0));
     }
 
-    let kept = &kept_formats(&testdata()) | &kept_formats(&releases);
+    let mut kept = &kept_formats(&testdata()) | &kept_formats(&releases);
+    // The archives leave out `BACKUP-HISTORY`, which has a golden file.
+    kept.extend(formats_below(&root.join("engine/backup/testdata")));
     assert_eq!(&written - &kept, BTreeSet::new(), "these formats have no sample");
 }
 
