@@ -24,7 +24,6 @@
 //! switched on only to check that the tests detect it.
 
 mod compaction;
-mod directory;
 mod engine;
 mod error;
 mod manifest;
@@ -42,8 +41,8 @@ mod value;
 
 pub use compaction::pacing::CancelToken;
 pub use compaction::sorter::IngestionSize;
-pub use directory::{check_node_directory, check_store_directory, refuse_empty_path};
 pub use engine::changes::Changes;
+pub use engine::directory::{check_node_directory, check_store_directory, refuse_empty_path};
 pub use engine::erasure::{Erasure, TableHolder};
 pub use engine::ingest::{TableIngestion, may_name_tables};
 pub use engine::log_hold::LogHold;

@@ -15,8 +15,8 @@ use strandline_disk::pool::JobClass;
 use strandline_disk::{Disk, RealDisk, canary};
 use strandline_wal::{Error as WalError, Lsn, Options as WalOptions, Recovery, Wal};
 
+use super::directory::has_had_log;
 use super::{Commit, Engine, EngineOptions, Inner, space};
-use crate::directory::has_had_log;
 use crate::engine::background::Background;
 use crate::engine::commit::{Committer, NO_LIMIT, panicked};
 use crate::engine::ingest::needed_tables;

@@ -94,6 +94,7 @@ impl HostThread {
             recoveries: BTreeMap::new(),
             last_maps: BTreeMap::new(),
         };
+
         // A newer map may have arrived since the node has started.
         host.note_groups(node.inner.network.control.first_map());
         let mut errors = host.review(node);
@@ -103,6 +104,7 @@ impl HostThread {
             return Err(errors.swap_remove(0).1);
         }
         log_errors(errors);
+
         let (stop, stopped) = channel::bounded(1);
         let node = node.downgrade();
         let thread =
