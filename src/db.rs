@@ -60,8 +60,8 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// [`Error::Locked`], [`Error::Corruption`], [`Error::InvalidArgument`] for an empty path, or an
-    /// error of the disk. [`Error::Incompatible`] if the directory holds another kind of store,
+    /// [`Error::Locked`], [`Error::Corruption`], [`Error::InvalidArgument`] for an empty path, or
+    /// an error of the disk. [`Error::Incompatible`] if the directory holds another kind of store,
     /// another database such as RocksDB, backups, or the remnants of a store whose files are gone.
     pub fn open(path: impl AsRef<Path>) -> Result<Db> {
         Options::default().open(path)

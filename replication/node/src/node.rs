@@ -339,8 +339,8 @@ impl Node {
         self.inner.network.peers.datagram_stats().received
     }
 
-    /// Why this node cannot save its cluster map at present, if that is so. It then takes no part in
-    /// changes of the map.
+    /// Why this node cannot save its cluster map at present, if that is so. It then takes no part
+    /// in changes of the map.
     pub fn map_save_failure(&self) -> Option<String> {
         self.inner.network.control.save_failure()
     }

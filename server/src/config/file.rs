@@ -151,8 +151,8 @@ fn parse_line(content: &str, line: usize) -> std::result::Result<Assignment, Str
     // A setting that does not exist is reported as such.
     if find(&name).is_some_and(|setting| !word_counts(setting.name).contains(&words.len())) {
         return Err(format!(
-            "wrong number of arguments for {name}; write \"\" for an empty value, and quote one that \
-             contains a space"
+            "wrong number of arguments for {name}; write \"\" for an empty value, and quote one \
+             that contains a space"
         ));
     }
     Ok(Assignment { name, value: words.join(" "), line })

@@ -142,8 +142,8 @@ impl Config {
         Ok(has_superseded)
     }
 
-    /// Returns what this server must save in its own directory if a `CONFIG SET` with `changes` turns
-    /// these settings into the `changed` ones.
+    /// Returns what this server must save in its own directory if a `CONFIG SET` with `changes`
+    /// turns these settings into the `changed` ones.
     pub(crate) fn edit_for(&self, changes: &[(String, String)], changed: &Config) -> Option<Edit> {
         // A cluster saves its settings in its map. Changing one of those on a single node is an
         // experiment, which must not leave the nodes different for good. A node has its own

@@ -98,8 +98,8 @@ impl Directory {
         // A mistyped path would be created on the disk of its parent, and that one would be tested.
         if !parent.is_dir() {
             let reason = format!(
-                "{} is missing or is not a directory; use --dir to name an existing directory on the \
-                 disk to test",
+                "{} is missing or is not a directory; use --dir to name an existing directory on \
+                 the disk to test",
                 parent.display()
             );
             return Err(Error::Usage { reason });

@@ -37,7 +37,7 @@ pub(super) struct Postponed {
     pub(super) has_fields: bool,
 }
 
-/// What the import tells its watchdog.
+/// The message from an import to its watchdog.
 #[derive(Debug, Deserialize, Serialize)]
 pub(super) struct Orders {
     pub(super) postponed: Postponed,

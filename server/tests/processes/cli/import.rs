@@ -226,7 +226,7 @@ fn a_failed_import_leaves_the_real_expiry_times() {
     assert_eq!(target.ask("hpexpiretime hash fields 1 field"), "4102444800000");
 }
 
-/// Returns the port of a relay to `port`. A connection gets no more replies once it has sent `word`.
+/// Returns the port of a relay to `port`. A connection gets no replies once it has sent `word`.
 fn muting_relay(port: u16, word: &'static [u8]) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let own = listener.local_addr().unwrap().port();
