@@ -10,6 +10,7 @@ use serde::de::value::U32Deserializer;
 use serde::de::{self, DeserializeSeed, Visitor};
 
 use super::{DEPTH_MAX, Name, Stop};
+use crate::keys::schema::is_standard;
 
 type Result<T> = std::result::Result<T, Stop>;
 
@@ -66,6 +67,11 @@ pub(super) fn sample<'de, T: DeserializeSeed<'de>>(
     seed: T,
     choices: &mut Choices,
 ) -> Result<T::Value> {
+    // A program's own conversion may panic on a sample, which only an unwinding program survives.
+    if cfg!(panic = "abort") && !is_standard::<T::Value>() {
+        return Err(Stop::Other);
+    }
+
     let value = Sampler { choices, rust_type: "", depth: 0 }.part(seed)?;
     choices.trail.clear();
     Ok(value)
