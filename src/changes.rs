@@ -205,8 +205,9 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         let last = Position(wal.last().0.max(store.applied().0));
         let index = store.gap().index(position);
 
-        // A high position that the store has not reached is from after the gap of another copy.
-        if index.0 < oldest.0 || index.0 > last.0 && index.0 >= gap::LEN_MIN {
+        // A position far ahead is from after the gap of another copy. One that is only a little
+        // ahead can be the writer's, if this store is read-only.
+        if index.0 < oldest.0 || index.0.saturating_sub(last.0) >= gap::LEN_MIN / 2 {
             return Err(Error::ChangesTrimmed { position, oldest });
         }
         if index.0 > last.0 {

@@ -70,7 +70,7 @@ impl Db {
     /// its pairs and its types.
     ///
     /// Open the names again afterwards. On every node, reads and writes through the earlier handles
-    /// fail with [`Error::KeyspaceReplaced`], and so does the commit of a write that has used one.
+    /// fail with [`Error::KeyspaceReplaced`], and so does the commit of an earlier write to one.
     /// Those handles still work with earlier snapshots, and with [`Db::drop_keyspace`].
     ///
     /// ```

@@ -144,8 +144,7 @@ impl Store {
         options: &Options,
     ) -> Result<Self> {
         let has_crashed = matches!(log, Log::Local(_)) && !engine.recovery().closed;
-        let gap = if log.is_replicated() { Gap::default() } else { Gap::find(engine.log()) };
-        let recovered = has_crashed.then(|| gap.position(engine::Index(engine.log().last().0)));
+        let last = engine::Index(engine.log().last().0);
 
         let lifecycle = Arc::new(Lifecycle::new());
         #[cfg(feature = "simulation")]
@@ -153,6 +152,9 @@ impl Store {
 
         let writer =
             Arc::new(Writer::new(engine, log, &disk, options)?.in_dir(&disk, dir, options));
+        let gap = writer.gap();
+        let recovered = has_crashed.then(|| gap.position(last));
+
         let access = if options.is_read_only {
             let options = Box::new(options.clone());
             let writer = Arc::new(writer.into());

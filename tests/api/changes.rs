@@ -53,6 +53,20 @@ fn the_timeline_survives_a_restart_but_not_a_restore_or_a_checkpoint() {
 }
 
 #[test]
+fn a_reader_that_is_behind_a_copy_is_not_told_that_changes_are_lost() {
+    let dir = tempfile::tempdir().unwrap();
+    let copy = dir.path().join("copy");
+    Db::temporary().unwrap().checkpoint(&copy).unwrap();
+    let writer = Db::open(&copy).unwrap();
+    let reader = Db::options().read_only(true).open(&copy).unwrap();
+    writer.put("key", "").unwrap();
+
+    assert!(matches!(reader.changes(writer.position()), Err(Error::InvalidArgument(_))));
+    reader.catch_up().unwrap();
+    reader.changes(writer.position()).unwrap();
+}
+
+#[test]
 fn a_copy_refuses_the_positions_of_other_histories_and_continues_its_own() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
@@ -75,6 +89,7 @@ fn a_copy_refuses_the_positions_of_other_histories_and_continues_its_own() {
         let db = Db::open(path(name)).unwrap();
         let feed = db.changes(fork).unwrap();
         assert_eq!([db.position(), db.snapshot().position(), feed.position()], [fork; 3]);
+        assert_eq!(db.transaction().commit().unwrap(), fork);
 
         let count = 3 * (others.len() + 1);
         for key in 0..count {

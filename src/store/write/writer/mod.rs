@@ -86,6 +86,7 @@ use crate::keys::overlay::{Layered, Overlay};
 use crate::store::cleaning::abandoned::Temporaries;
 use crate::store::cleaning::orphans::{self, Orphans};
 use crate::store::cleaning::sweep::Sweep;
+use crate::store::gap::Gap;
 use crate::store::journal::Journal;
 use crate::store::listeners::Listeners;
 use crate::store::log::{Appended, Log, Wait};
@@ -174,6 +175,7 @@ pub(crate) struct Writer {
     periodic_sync: Option<PeriodicSync>,
     log: Log,
     engine: engine::Engine,
+    gap: Gap,
     /// Plain writes hold it shared. Transactions, commands and changes of keyspaces hold it
     /// exclusively, from their checks until they have their place in the log.
     order: RwLock<()>,
@@ -211,6 +213,7 @@ impl Writer {
 
         Ok(Self {
             periodic_sync: options.engine.background.then(start_sync).transpose()?,
+            gap: if log.is_replicated() { Gap::default() } else { Gap::find(engine.log()) },
             log,
             space: Arc::new(IngestionSpace::new(engine.clone())),
             engine,
@@ -229,6 +232,10 @@ impl Writer {
             sweep: Mutex::new(Sweep::new()),
             seen_expired: None,
         })
+    }
+
+    pub(crate) fn gap(&self) -> Gap {
+        self.gap
     }
 
     /// Makes the writer remember in the store's directory which keys were seen as expired.
@@ -616,7 +623,7 @@ impl Writer {
                 if let Some(sequence) = wait_for {
                     self.wait_until_visible(sequence)?;
                 }
-                return Ok(Position(self.engine.applied().0));
+                return Ok(self.gap.position(self.engine.applied()));
             }
             Appended::Conflict { wait_for } => {
                 // Until the other write is visible, a new transaction would fail in the same way.
