@@ -167,7 +167,8 @@ fn simpler_steps(step: &Step) -> Vec<Step> {
 
 fn simpler_writes(write: &Write) -> Vec<Write> {
     let mut writes = Vec::new();
-    if write.keyspace != DEFAULT {
+    // The default keyspace refuses a time to live, which would pass for an unexpected error.
+    if write.keyspace != DEFAULT && !matches!(write.edit, Edit::PutWithTtl(..)) {
         writes.push(Write { keyspace: DEFAULT, ..write.clone() });
     }
     if let Edit::Put(key, mut value) = write.edit.clone()
