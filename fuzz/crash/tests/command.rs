@@ -213,10 +213,12 @@ fn a_record_that_was_never_verified_is_replaced_only_on_request() {
     let start =
         |flags: &str| Running::start(&format!("disk --witness {address} {flags}"), Some(dir));
 
-    // The disk loses the whole directory, and the user forgets `--verify`.
+    // The disk loses the whole directory. The user creates it again, and forgets `--verify`.
     Running::witnessed(&address, dir).kill();
     std::fs::remove_dir_all(dir).unwrap();
+    std::fs::create_dir(dir).unwrap();
     start("--mib 16").cannot_run("never verified");
+    std::fs::remove_dir_all(dir).unwrap();
     assert!(start("--verify").has_result(1)["lost"].as_u64() > Some(0));
 
     Running::witnessed(&address, dir).kill();
