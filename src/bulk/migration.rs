@@ -156,6 +156,7 @@ impl Db {
     /// calls `plan` again.
     fn commit_renaming(&self, plan: impl Fn() -> Result<Vec<u8>>) -> Result<()> {
         closure::check_outside(self.store())?;
+        self.store().writer()?.expect_renaming();
         for _ in 0..ATTEMPTS_MAX {
             match self.store().commit(Write::durable(Action::Entry(plan()?))) {
                 Err(Error::Conflict) => {}

@@ -531,11 +531,7 @@ impl Store {
 
     /// Fails if a handle is stale in `view`, or without one in the latest state of this node.
     pub(crate) fn check_binding(&self, binding: &Binding, view: Option<&View>) -> Result<()> {
-        let writer = self.writer_unchecked();
-        match view {
-            Some(view) => binding.check_in(writer.engine(), view),
-            None => binding.check(writer.engine()),
-        }
+        self.writer_unchecked().check_binding(binding, view)
     }
 
     /// Commits a write after all async writes that were submitted before it.

@@ -66,6 +66,7 @@
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
@@ -73,6 +74,7 @@ use strandline_disk::{Disk, canary};
 use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceCommand, KeyspaceId, PendingBatch, Read, View, Worked};
 
+use super::binding::Binding;
 use super::command::{Command, MachineSlot};
 use super::groups::{self, Groups, Limits, Role};
 use super::history::{History, ReadSet, Snapshots, Watch, WriteSet};
@@ -176,6 +178,9 @@ pub(crate) struct Writer {
     log: Log,
     engine: engine::Engine,
     gap: Gap,
+    /// Whether a keyspace may have been renamed since the store was opened. A local store knows,
+    /// because no other process writes to it.
+    may_have_renamed: AtomicBool,
     /// Plain writes hold it shared. Transactions, commands and changes of keyspaces hold it
     /// exclusively, from their checks until they have their place in the log.
     order: RwLock<()>,
@@ -214,6 +219,7 @@ impl Writer {
         Ok(Self {
             periodic_sync: options.engine.background.then(start_sync).transpose()?,
             gap: if log.is_replicated() { Gap::default() } else { Gap::find(engine.log()) },
+            may_have_renamed: AtomicBool::new(!log.is_local()),
             log,
             space: Arc::new(IngestionSpace::new(engine.clone())),
             engine,
@@ -232,6 +238,24 @@ impl Writer {
             sweep: Mutex::new(Sweep::new()),
             seen_expired: None,
         })
+    }
+
+    /// Must be called before a keyspace gets a name that a handle may have.
+    pub(crate) fn expect_renaming(&self) {
+        self.may_have_renamed.store(true, Ordering::Release);
+    }
+
+    /// Fails if a handle is stale in `view`, or without one in the latest state of this node.
+    #[inline]
+    pub(crate) fn check_binding(&self, binding: &Binding, view: Option<&View>) -> Result<()> {
+        // This spares each read and write a lookup of the name.
+        if !self.may_have_renamed.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        match view {
+            Some(view) => binding.check_in(&self.engine, view),
+            None => binding.check(&self.engine),
+        }
     }
 
     pub(crate) fn gap(&self) -> Gap {
@@ -453,7 +477,7 @@ impl Writer {
     ) -> Result<(), Obstacle> {
         // A renaming holds `order` exclusively until it is visible, so none can follow this check.
         for binding in write.bindings.iter() {
-            binding.check(&self.engine)?;
+            self.check_binding(binding, None)?;
         }
 
         if let Some(reads) = &write.reads {
