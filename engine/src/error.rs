@@ -116,7 +116,7 @@ pub enum Error {
     /// The directory belongs to another program or kind of server, or has lost its store.
     #[error("cannot use this directory: {reason}")]
     WrongDirectory {
-        /// What it holds, and what to do instead.
+        /// A description of its contents, and the remedy.
         reason: String,
     },
     /// A table is compressed with zstd, and this program was built without the feature `zstd`.

@@ -13,7 +13,7 @@
 //!
 //! An unauthenticated peer can make this node read only the handshake. Afterwards, memory is
 //! allocated for bytes that have arrived, not for announced lengths. Frames that others could see
-//! are encrypted, by TLS or else in the records of a [Noise](super::noise) session.
+//! are encrypted, by TLS or else in the records of a Noise session.
 
 mod bundle;
 mod error;
