@@ -201,9 +201,14 @@ use_rust_for() {
     [ $# = 0 ] || [[ " ${targets[*]} " = *" $1 "* ]] || targets=("$@")
     local prefix=$PWD/target/ci/rust-$required_rust-${targets[0]}
     if [ ! -x "$prefix/bin/cargo" ] && have micromamba; then
-        # A standard library only works with the compiler that built it, which the packages declare.
+        # A standard library only works with the compiler that built it, and not every package says so.
+        local packages=(rust rust-src "${targets[@]/#/rust-std-}") package version
+        version=$(for package in "${packages[@]}"; do
+            micromamba search --override-channels --channel conda-forge "$package" |
+                awk '$1 == "Version" && $2 ~ /^[0-9]/ { print $2 }'
+        done | sort --version-sort | sed -n 1p)
         micromamba create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge \
-            rust rust-src "${targets[@]/#/rust-std-}" || rm -rf "$prefix"
+            "${packages[@]/%/=$version}" || rm -rf "$prefix"
     fi
     [ -x "$prefix/bin/cargo" ] || { skip "a compiler for ${targets[*]} needs micromamba or rustup"; exit 77; }
 
