@@ -5,7 +5,7 @@
 wine_dir=$1
 mingw=/usr/x86_64-w64-mingw32/lib
 mkdir -p "$wine_dir"
-for library in kernel32 ntdll userenv ws2_32 dbghelp advapi32 bcrypt; do
+for library in kernel32 ntdll userenv ws2_32 dbghelp advapi32 bcrypt synchronization; do
     ln -sf "$mingw/lib$library.a" "$wine_dir/$library.lib"
 done
 printf '!<arch>\n' >"$wine_dir/legacy_stdio_definitions.lib"
