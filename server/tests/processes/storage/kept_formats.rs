@@ -176,6 +176,8 @@ fn formats_of(name: &str, bytes: &[u8]) -> Vec<String> {
     match bytes {
         _ if name.starts_with("unsynced-") => vec![name.split('-').take(2).collect()],
         [_, _, _, _, _, _, ..] if name == "cluster-map" => vec![format!("{name} {}", version(4))],
+        // These have no version, and their first bytes can look like any magic.
+        _ if ["starts", "peer-positions", "RESERVE"].contains(&name) => Vec::new(),
         [b'S', b'L', ..] => vec![magic(4)],
         [b'S', b't', b'r', ..] => vec![magic(8)],
         [b'S', b'T', b'R', ..] => {
@@ -184,7 +186,7 @@ fn formats_of(name: &str, bytes: &[u8]) -> Vec<String> {
             let states = bytes.windows(4).filter(is_state);
             states.map(|state| state.escape_ascii().to_string()).chain([magic(8)]).collect()
         }
-        [b'{', ..] => {
+        [b'{', b'"' | b'\n', ..] => {
             let json: serde_json::Value = serde_json::from_slice(bytes).unwrap();
             // The objects of a backup have numbers in their names, and share one version.
             let is_object = json.get("sha256").is_some() && name.ends_with(".json");
