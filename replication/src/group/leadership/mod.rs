@@ -39,7 +39,7 @@ pub(super) use self::handover::{Duties, Handover, LinkCheck};
 use self::health::Health;
 use self::preference::Preference;
 pub use self::takeover::{ExecutorHealth, Impairment};
-pub(super) use self::takeover::{REASON_LEN_MAX, Takeover};
+pub(super) use self::takeover::{REASON_LEN_MAX, RunningRound, Takeover};
 use super::reconciler::{Review, keeps_up};
 use super::waiting::Wait;
 use super::{GroupConfig, GroupId, NodeFacts, NodeId, Refusal};

@@ -38,9 +38,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use strandline_disk::canary;
+use strandline_disk::sync::lock;
 
-use crate::group::execution::RunningRound;
-use crate::group::proposals::lock;
 use crate::group::{Effects, NodeId, PeerMessage, Refusal};
 use crate::{MemberRole, PeerStatus, ReplicaId, Role, Status};
 
@@ -197,6 +196,17 @@ impl ExecutorHealth {
         let peers = records.peers.iter().map(|(node, record)| (*node, record.reason.clone()));
         peers.chain(records.own().map(|(_, reason)| (own, reason.to_owned()))).collect()
     }
+}
+
+/// The round that occupies the executor.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::group) struct RunningRound {
+    pub(in crate::group) serial: u64,
+    /// Its start on the steady clock.
+    pub(in crate::group) since_us: u64,
+    /// Whether it has made no progress for so long that it may be hung.
+    pub(in crate::group) is_suspect: bool,
+    pub(in crate::group) is_abandoned: bool,
 }
 
 /// The member's side of an [`ExecutorHealth`]. It only decides, and the member acts.
