@@ -7,8 +7,9 @@ Without arguments, it checks every crate in the repository, and the folders in `
 crates. A top-level module is a folder or a file directly in the source directory.
 
 A name that the root of the crate re-exports from a folder counts as that folder. One that it
-re-exports from a single file, such as `crate::Error`, may be used anywhere. Comments and tests do not
-count, because a link or a test may refer to a higher layer.
+re-exports from a single file, such as `crate::Error`, may be used anywhere. A name that an inner
+folder re-exports always counts as its module. Comments and tests do not count,
+because a link or a test may refer to a higher layer.
 """
 
 import graphlib
@@ -17,7 +18,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-INNER = [Path("replication/src/raft")]
+INNER = [Path("replication/src/raft"), Path("replication/src/group")]
 
 COMMENT = re.compile(r"//.*")
 TEST_MODULE = re.compile(r"^#\[cfg\((?:all\()?test\b[^\n]*\n(?:pub\S* )?mod \w+ \{.*?^\}", re.M | re.S)
@@ -50,10 +51,12 @@ def re_exports(source):
     crate = source.parent if source in INNER else source
     roots = [path for path in (crate / "lib.rs", crate / "main.rs") if path.exists()]
     code = "".join(read_code(path, source) for path in roots)
+    own = read_code(source / "mod.rs", source) if source in INNER else ""
     return {
         name: folder
-        for folder, paths in RE_EXPORT.findall(code)
-        if (source / folder).is_dir()
+        for text in (code, own)
+        for folder, paths in RE_EXPORT.findall(text)
+        if text is own or (source / folder).is_dir()
         for name in re.findall(r"(\w+)\s*(?:[,}]|$)", paths)
     }
 

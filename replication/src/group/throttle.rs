@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use strandline_disk::canary;
 
-use super::{Effects, NodeId, PeerMessage};
+use super::{Backlog, Effects, NodeId, PeerMessage};
 use crate::raft::snapshot::retention::SPARE_COST_PERCENT;
 use crate::{
     HUNG_AFTER_US, Index, MemberRole, PeerState, PeerStatus, RaftReplica, ReplicaId, Role, Status,
@@ -220,15 +220,6 @@ impl Review<'_> {
     fn bytes_between(&self, first: Index, last: Index) -> u64 {
         self.replica.bytes_after(first).saturating_sub(self.replica.bytes_after(last))
     }
-}
-
-/// The content of a [`PeerMessage::Backlog`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Backlog {
-    /// The bytes per second that the node can apply and compact, or `None` if it keeps up.
-    pub rate: Option<u64>,
-    /// Whether the node's own writers are being throttled, and so need a share of the rate.
-    pub has_waiting_writers: bool,
 }
 
 /// One node's part in throttling the writers of its group.

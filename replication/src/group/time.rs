@@ -39,7 +39,10 @@ use std::sync::{Arc, Mutex};
 use strandline_disk::canary;
 use strandline_disk::sync::lock;
 
-use super::NodeId;
+use super::interface::{Standing, other_hosts};
+use super::message::WRONG_CLOCKS_MAX;
+use super::{ClockReport, Effects, NodeId, PeerMessage, WrongClock};
+use crate::RaftReplica;
 
 /// The interval at which a leader, or a member with a guessed time, asks for the others' clocks.
 const ASK_INTERVAL_US: u64 = 500_000;
@@ -63,9 +66,6 @@ const GUESS_AFTER_US: u64 = 3_000_000;
 /// and so does not run backward. A larger correction applies at once.
 const SLEW_US_MAX: i64 = 10_000_000;
 
-/// The most wrong clocks that a report lists.
-pub(super) const WRONG_CLOCKS_MAX: usize = 64;
-
 /// The offset of a [`GroupTime`] that is not known.
 const UNKNOWN: i64 = i64::MIN;
 
@@ -77,35 +77,6 @@ pub struct Now {
     pub steady_us: u64,
     /// Milliseconds since the Unix epoch, by this node's own clock.
     pub wall_ms: u64,
-}
-
-/// The clock readings that one member sends to another.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ClockReport {
-    /// The sender's steady clock.
-    pub sent_us: u64,
-    /// A time on the recipient's steady clock that had passed when this report was made: `sent_us`
-    /// of its last report, plus the time for which the sender has had that.
-    pub echo_us: Option<u64>,
-    /// The sender's wall clock, in milliseconds since the Unix epoch.
-    pub wall_ms: u64,
-    /// The group's time, if the sender has one.
-    pub group_ms: Option<u64>,
-    /// Whether that time stems from a majority of the clocks, and not from a guess.
-    pub is_agreed: bool,
-    /// Whether the recipient must answer with its own report.
-    pub wants_answer: bool,
-    /// From a leader, the members whose clocks are wrong.
-    pub wrong_clocks: Vec<WrongClock>,
-}
-
-/// A member whose wall clock differs from the group's time by more than about a second.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WrongClock {
-    /// Its node.
-    pub node: NodeId,
-    /// The milliseconds by which its clock is ahead. They are negative if it is behind.
-    pub ahead_ms: i64,
 }
 
 /// How far from the right time the group's time may be. Both spans are 0 if a majority of the
@@ -306,8 +277,52 @@ impl GroupClock {
         self.asked_us = None;
     }
 
+    /// Asks the other members for their clocks if that is due, and publishes the group's time.
+    pub(super) fn advance(
+        &mut self,
+        replica: &RaftReplica,
+        standing: Standing,
+        now: Now,
+        effects: &mut Effects,
+    ) {
+        if self.take_due(standing.is_leader(), now.steady_us) {
+            self.decide_as_leader(replica, standing, now);
+            let status = replica.status();
+            let members = status.membership.members.iter().map(|member| member.id);
+            let peers = status.peers.iter().map(|peer| peer.id);
+            for node in other_hosts(status.id, members.chain(peers)) {
+                let report = self.report(node, standing.is_leader(), now);
+                let report = ClockReport { wants_answer: true, ..report };
+                effects.messages.push((node, PeerMessage::Time(report)));
+            }
+        }
+        self.publish(now);
+    }
+
+    /// Takes a peer's report, and returns the answer if it wants one.
+    pub(super) fn answer(
+        &mut self,
+        (from, report): (NodeId, ClockReport),
+        replica: &RaftReplica,
+        standing: Standing,
+        now: Now,
+    ) -> Option<ClockReport> {
+        let wants_answer = report.wants_answer;
+        self.receive(from, report, standing.leader == Some(from), now);
+        self.decide_as_leader(replica, standing, now);
+        wants_answer.then(|| self.report(from, standing.is_leader(), now))
+    }
+
+    fn decide_as_leader(&mut self, replica: &RaftReplica, standing: Standing, now: Now) {
+        if standing.is_leader() {
+            let voters = replica.status().membership.voters();
+            let nodes = voters.into_iter().map(NodeId::hosting).collect();
+            self.decide(NodeId::hosting(replica.id()), &nodes, replica.last_time_ms(), now);
+        }
+    }
+
     /// Returns whether this member must ask the others now, and then assumes that it does.
-    pub(super) fn take_due(&mut self, is_leader: bool, now_us: u64) -> bool {
+    fn take_due(&mut self, is_leader: bool, now_us: u64) -> bool {
         let interval_us =
             if self.offset_us.is_some() { ASK_INTERVAL_US } else { UNKNOWN_ASK_INTERVAL_US };
         let is_due = (is_leader || !self.is_agreed)
@@ -324,7 +339,7 @@ impl GroupClock {
     }
 
     /// Returns a report for the member on the node `to`.
-    pub(super) fn report(&self, to: NodeId, is_leader: bool, now: Now) -> ClockReport {
+    fn report(&self, to: NodeId, is_leader: bool, now: Now) -> ClockReport {
         let held_us = |reading: &Reading| now.steady_us.saturating_sub(reading.arrived_us);
         ClockReport {
             sent_us: now.steady_us,
@@ -338,7 +353,7 @@ impl GroupClock {
     }
 
     /// Records a report, and takes the group's time from it if that is better than this member's.
-    pub(super) fn receive(&mut self, from: NodeId, report: ClockReport, leads: bool, now: Now) {
+    fn receive(&mut self, from: NodeId, report: ClockReport, leads: bool, now: Now) {
         self.forget_old_readings(now.steady_us);
         let sent_us = report.sent_us;
         if self.readings.get(&from).is_some_and(|newer| newer.sent_us > sent_us) {
@@ -368,13 +383,7 @@ impl GroupClock {
 
     /// Corrects the time by the clocks of the voters. Only a leader may call this, because another
     /// member's list of voters can be outdated. `logged_ms` is the time of its last entry, or 0.
-    pub(super) fn decide(
-        &mut self,
-        own_node: NodeId,
-        voters: &BTreeSet<NodeId>,
-        logged_ms: u64,
-        now: Now,
-    ) {
+    fn decide(&mut self, own_node: NodeId, voters: &BTreeSet<NodeId>, logged_ms: u64, now: Now) {
         let own = Interval::of_own_clock(now);
         let mut all: BTreeMap<_, _> =
             self.readings.iter().map(|(node, reading)| (*node, reading.wall)).collect();
@@ -437,7 +446,7 @@ impl GroupClock {
     }
 
     /// Shows the time to the other threads. It must be called regularly.
-    pub(super) fn publish(&mut self, now: Now) {
+    fn publish(&mut self, now: Now) {
         let now_us = now.steady_us;
         let elapsed_us = now_us.saturating_sub(std::mem::replace(&mut self.published_us, now_us));
         let Some(offset_us) = self.offset_us else { return };

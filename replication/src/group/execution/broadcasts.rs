@@ -27,8 +27,9 @@ use std::collections::BTreeMap;
 
 use strandline_disk::canary;
 
-use crate::ReplicaId;
+use crate::group::interface::other_hosts;
 use crate::group::{Effects, Execution, NodeId, NodeList, PeerMessage};
+use crate::{MemberRole, RaftReplica, ReplicaId};
 
 /// The interval at which the last numbers are repeated.
 const COUNT_INTERVAL_US: u64 = 200_000;
@@ -66,10 +67,37 @@ pub(in crate::group) struct Broadcasts {
 }
 
 impl Broadcasts {
+    /// Sends the released broadcasts to the members that have data.
+    pub(in crate::group) fn send(
+        &mut self,
+        execution: Option<&Execution>,
+        replica: &RaftReplica,
+        effects: &mut Effects,
+    ) {
+        for message in execution.map(Execution::take_outbox).unwrap_or_default() {
+            let status = replica.status();
+
+            // A leader that has just stepped down tracks no peers, but must send its last broadcast.
+            let membership = &status.membership;
+            let has_data = |id: &ReplicaId| {
+                membership.get(*id).is_none_or(|member| member.role != MemberRole::Witness)
+            };
+            let members = membership.members.iter().map(|member| member.id);
+            let ids = members.chain(membership.outgoing.iter().copied()).filter(has_data);
+            for node in other_hosts(status.id, ids.clone()) {
+                // A node whose disk was replaced can be a member twice. Its newest replica runs.
+                let newest = ids.clone().filter(|id| NodeId::hosting(*id) == node).max();
+                let mut copy = message.clone();
+                self.number(newest.expect("the node hosts a peer"), &mut copy);
+                effects.messages.push((node, copy));
+            }
+        }
+    }
+
     /// Overwrites the `serial` of a broadcast with the next number of the series for `replica`.
     /// Until then that field holds the number of the executor's round, which cannot reveal a loss,
     /// because not every round has a broadcast.
-    pub(in crate::group) fn number(&mut self, replica: ReplicaId, message: &mut PeerMessage) {
+    fn number(&mut self, replica: ReplicaId, message: &mut PeerMessage) {
         if let PeerMessage::Broadcast { term, serial, .. } = message {
             let to = NodeId::hosting(replica);
             let restarts = canary!("group/broadcast-numbers-restart-in-new-term");

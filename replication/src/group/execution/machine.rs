@@ -18,7 +18,9 @@ use strandline_engine::{
 use super::round;
 use crate::group::proposals::{Matcher, Registry, lock};
 use crate::group::waiting::{Delay, Delays, Position};
-use crate::group::{Execution, Executor, GroupTime, LogId, READING_ROUND, ROUND, Waiter};
+use crate::group::{
+    Execution, Executor, GroupTime, LogId, READING_ROUND, ROUND, ReplyBuffer, Waiter,
+};
 
 /// The saved state of a [`GroupMachine`] is this magic, followed by the inner machine's state.
 const STATE_MAGIC: [u8; 4] = *b"SLG3";
@@ -89,16 +91,6 @@ pub trait Application: Send {
     fn executor(&self) -> Option<Box<dyn Executor>> {
         None
     }
-}
-
-/// The destination of a command's reply.
-#[derive(Debug)]
-pub struct ReplyBuffer<'a> {
-    /// The machine appends the reply here. The buffer may already hold earlier replies.
-    pub bytes: &'a mut Vec<u8>,
-    /// The encoding that the proposer asked for, such as a protocol version. It is not in the log
-    /// and is 0 on replicas where nobody waits, so it must not influence what the command writes.
-    pub format: u8,
 }
 
 /// Returns the entries that create those of `keyspaces` that `db` lacks.

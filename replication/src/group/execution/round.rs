@@ -15,6 +15,7 @@
 
 use strandline_engine::{EntryHeader, EntryKind, Error, Result};
 
+use crate::group::proposals::ForwardedReply;
 pub use crate::raft::storage::log::READING_ROUND;
 
 /// The kind of these entries, unless applying one reads the store. Such an entry has the kind
@@ -35,17 +36,6 @@ const PREFIX_LEN_MAX: usize = LONG_PREFIX_LEN_MAX + REPLIES_LEN_MAX + (1 << 20);
 
 /// Stands in the length field for replies that were omitted.
 const OMITTED: u32 = u32::MAX;
-
-/// The outcome of a forwarded proposal that has written in the round.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::group) struct ForwardedReply<'a> {
-    /// The id that the follower chose for the proposal.
-    pub(in crate::group) id: u64,
-    /// The number of its requests that were executed.
-    pub(in crate::group) executed: u64,
-    /// `None` if they were omitted.
-    pub(in crate::group) replies: Option<&'a [u8]>,
-}
 
 /// Returns the start of an entry, to which the caller appends the command.
 pub(in crate::group) fn begin_entry<'a>(

@@ -9,8 +9,8 @@ use strandline_engine::{Engine, Result, View};
 
 use super::executor::LoadJob;
 use super::pipeline::{Answered, PARKINGS_MAX, Queued, Replies};
-use super::round::{self, ForwardedReply};
-use super::{Execution, Executor, Progress, Round, Work};
+use super::{Execution, Executor, Progress, Round, Work, round};
+use crate::group::proposals::ForwardedReply;
 use crate::group::{Now, Proposal, ReplyBuffer};
 
 /// A round takes no further proposal after this many microseconds.

@@ -38,61 +38,13 @@ use std::collections::BTreeSet;
 pub(super) use self::handover::{Duties, Handover, LinkCheck};
 use self::health::Health;
 use self::preference::Preference;
-pub use self::takeover::{ExecutorHealth, Impairment};
-pub(super) use self::takeover::{REASON_LEN_MAX, RunningRound, Takeover};
+pub use self::takeover::ExecutorHealth;
+pub(super) use self::takeover::{RunningRound, Takeover};
 use super::reconciler::{Review, keeps_up};
 use super::waiting::Wait;
-use super::{GroupConfig, GroupId, NodeFacts, NodeId, Refusal};
+use super::{AdminCommand, GroupConfig, GroupId, NodeFacts, NodeId, Reason, Refusal};
 use crate::cluster::ClusterMap;
 use crate::{MemberRole, ReplicaId, Status};
-
-/// Why a leader hands over.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-#[expect(missing_docs, reason = "each variant has its description")]
-pub enum Reason {
-    #[error("an operator has asked for it")]
-    Operator,
-    #[error("it is stopping")]
-    Stopping,
-    #[error("it is being removed from the group")]
-    Removed,
-    #[error("its disk is full")]
-    DiskFull,
-    #[error("writes to its disk fail")]
-    DiskFailing,
-    #[error("a write to its disk takes too long")]
-    DiskStalled,
-    #[error("the other nodes get no heartbeats from it, and so send it no clients")]
-    Unheard,
-    #[error("the system is low on memory")]
-    LowMemory,
-    #[error("its executor is stuck")]
-    ExecutorStuck,
-    #[error("it cannot run commands")]
-    Impaired,
-    #[error("too many processes have forwarded writes in its term")]
-    TooManyForwarders,
-    #[error("another node has better links")]
-    BetterLinks,
-    #[error("the cluster map prefers another node")]
-    Preferred,
-}
-
-impl Reason {
-    /// Whether something is wrong with the node, so that its operator should know.
-    pub fn is_fault(self) -> bool {
-        (Self::DiskFull..=Self::Impaired).contains(&self)
-    }
-}
-
-/// An operator's request to the leader.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum AdminCommand {
-    /// Transfers leadership to this node.
-    Transfer(NodeId),
-    /// Transfers leadership to the most up-to-date voter.
-    StepDown,
-}
 
 /// The inputs from which a leader decides whether to hand over.
 pub(super) struct Facts<'a> {

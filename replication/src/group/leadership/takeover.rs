@@ -40,7 +40,8 @@ use std::sync::{Arc, Mutex};
 use strandline_disk::canary;
 use strandline_disk::sync::lock;
 
-use crate::group::{Effects, NodeId, PeerMessage, Refusal};
+use crate::group::message::REASON_LEN_MAX;
+use crate::group::{Effects, Impairment, NodeId, PeerMessage, Refusal};
 use crate::{MemberRole, PeerStatus, ReplicaId, Role, Status};
 
 /// The bounds of the stall limit. The lower one leaves the writes behind a hung command half of the
@@ -69,29 +70,6 @@ const ANNOUNCEMENT_US: u64 = 1_000_000;
 /// then passed over for a while, because each attempt holds up all writes.
 const TRANSFER_ELECTIONS_MAX: u64 = 3;
 const FAILED_TRANSFER_PAUSE_US: u64 = 10_000_000;
-
-/// The most bytes of the reason for an impairment.
-pub(in crate::group) const REASON_LEN_MAX: usize = 512;
-
-/// Why a node cannot run commands, from the least to the most severe.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Impairment {
-    /// Its program is too old for some command or stored value.
-    Outdated = 1,
-    /// Its storage has failed under a command.
-    StorageFault = 2,
-    /// Its program has provided no code for commands.
-    NoMachine = 3,
-    /// A round has stalled, and still occupies the executor.
-    Stalled = 4,
-}
-
-impl Impairment {
-    pub(in crate::group) fn from_code(code: u8) -> Option<Self> {
-        let all = [Self::Outdated, Self::StorageFault, Self::NoMachine, Self::Stalled];
-        all.into_iter().find(|impairment| *impairment as u8 == code)
-    }
-}
 
 /// Orders nodes from the best to the worst leader: by their impairment, and then by the version of
 /// their program.

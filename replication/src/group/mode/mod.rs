@@ -25,7 +25,6 @@
 mod chain;
 mod in_sync;
 mod leader;
-pub(super) mod message;
 mod relay;
 mod status;
 
@@ -33,10 +32,10 @@ use std::collections::BTreeSet;
 
 pub use self::in_sync::{Candidate, InSyncTracker, LeaderView};
 use self::leader::{Facts, Leader, Report, other_nodes};
-pub use self::message::{ModeMessage, RelayedAck};
 use self::relay::Relay;
-pub use self::status::{Hop, ModeStatus};
-use super::{Effects, GroupId, NodeId, PeerMessage, Refusal};
+pub use self::status::ModeStatus;
+use super::message::LIST_LEN_MAX;
+use super::{Effects, GroupId, Hop, ModeMessage, NodeId, PeerMessage, Refusal, RelayedAck};
 use crate::cluster::{ClusterMap, CommitRule, GroupPlan, InSyncChange, MapChange};
 use crate::{Body, Envelope, RaftReplica, Term};
 
@@ -258,7 +257,7 @@ impl ModeLayer {
     }
 
     fn report(&self, effects: &mut Effects) {
-        let suspected = self.suspected.iter().copied().take(message::LIST_LEN_MAX).collect();
+        let suspected = self.suspected.iter().copied().take(LIST_LEN_MAX).collect();
         let report =
             ModeMessage::Report { term: self.term, map_version: self.map_version, suspected };
         effects.messages.extend(self.followed.map(|leader| (leader, PeerMessage::Mode(report))));

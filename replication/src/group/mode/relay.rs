@@ -5,7 +5,7 @@
 
 use strandline_disk::canary;
 
-use super::{ModeMessage, RelayedAck};
+use super::{LIST_LEN_MAX, ModeMessage, RelayedAck};
 use crate::group::{NodeId, PeerMessage};
 use crate::{Body, Envelope, Index, ReplicaId, Term};
 
@@ -64,7 +64,7 @@ impl Relay {
     pub(super) fn flush(&mut self, messages: &mut Vec<(NodeId, PeerMessage)>) {
         while let Some(&(to, _)) = self.acks.first() {
             let same = self.acks.extract_if(.., |(node, _)| *node == to);
-            let acks = same.take(super::message::LIST_LEN_MAX).map(|(_, ack)| ack).collect();
+            let acks = same.take(LIST_LEN_MAX).map(|(_, ack)| ack).collect();
             messages.push((to, PeerMessage::Mode(ModeMessage::Acks(acks))));
         }
     }

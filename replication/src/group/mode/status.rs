@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Mode;
-use crate::group::NodeId;
+use crate::group::{Hop, NodeId};
 
 /// How entries reach the members of a group, as seen from one of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,19 +24,4 @@ pub struct ModeStatus {
     pub hops: Vec<Hop>,
     /// The bytes of this group's messages that this node has sent to its peers since it started.
     pub bytes_sent: u64,
-}
-
-/// A link that carries entries, and how far its receiver is behind its sender.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hop {
-    /// The node that sends the entries.
-    pub from: NodeId,
-    /// The node that receives them.
-    pub to: NodeId,
-    /// The entries that `from` has and `to` does not have on disk.
-    pub lag_entries: u64,
-    /// The approximate size of those entries.
-    pub lag_bytes: u64,
-    /// The delay that this hop adds, in milliseconds. Its resolution is one tick.
-    pub lag_ms: u64,
 }

@@ -37,8 +37,7 @@ use strandline_disk::canary;
 pub(super) use strandline_disk::sync::lock;
 use strandline_engine::{EntryHeader, Index};
 
-use super::execution::round::ForwardedReply;
-use super::{LogId, NodeId, Refusal, ReplyBuffer};
+use super::{Failure, LogId, NodeId, Refusal};
 
 /// Entries to be appended consecutively, and the proposer that waits for their replies.
 #[derive(Debug)]
@@ -97,6 +96,16 @@ impl fmt::Debug for Waiter {
     }
 }
 
+/// The destination of a command's reply.
+#[derive(Debug)]
+pub struct ReplyBuffer<'a> {
+    /// The machine appends the reply here. The buffer may already hold earlier replies.
+    pub bytes: &'a mut Vec<u8>,
+    /// The encoding that the proposer asked for, such as a protocol version. It is not in the log
+    /// and is 0 on replicas where nobody waits, so it must not influence what the command writes.
+    pub format: u8,
+}
+
 /// The outcome of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Completion {
@@ -110,15 +119,6 @@ pub struct Completion {
     pub last: LogId,
     /// The reason why the remaining entries have no reply, or `None` if all have one.
     pub failure: Option<Failure>,
-}
-
-/// Why entries have no reply.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Failure {
-    /// They were not executed and never will be. It is safe to propose them again.
-    Refused(Refusal),
-    /// They may have been executed, or may still be.
-    Unknown,
 }
 
 /// Receives completions. Its methods are called on the group's threads and must not block.
@@ -173,6 +173,17 @@ pub(super) struct Forwarded {
     pub(super) is_traceable: bool,
     /// A copy of the entries for the canary `group/forward-resent`.
     pub(super) canary_entries: Option<Vec<Vec<u8>>>,
+}
+
+/// The outcome of a forwarded proposal that has written in the round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ForwardedReply<'a> {
+    /// The id that the follower chose for the proposal.
+    pub(super) id: u64,
+    /// The number of its requests that were executed.
+    pub(super) executed: u64,
+    /// `None` if they were omitted.
+    pub(super) replies: Option<&'a [u8]>,
 }
 
 /// The proposals that the proposing thread passes to the applying thread.

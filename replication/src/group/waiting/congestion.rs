@@ -17,30 +17,8 @@
 use std::collections::BTreeMap;
 
 use super::SLOW_AFTER_US;
-use crate::group::NodeId;
+use crate::group::{NodeId, SendQueue};
 use crate::{Index, PeerState, PeerStatus, Role, Status, Term};
-
-/// The data that waits to be sent to a peer. The driver chooses the unit, such as bytes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SendQueue {
-    /// How much has left the queue so far. It may wrap around.
-    pub position: usize,
-    /// How much is still queued or being sent.
-    pub len: usize,
-}
-
-impl SendQueue {
-    /// The position after the last queued frame.
-    pub fn end(self) -> usize {
-        self.position.wrapping_add(self.len)
-    }
-
-    /// Whether any frame before the position `end` is still queued or being sent.
-    pub fn is_sending(self, end: usize) -> bool {
-        // This is `position < end <= position + len`, in wrapping arithmetic.
-        (1..=self.len).contains(&end.wrapping_sub(self.position))
-    }
-}
 
 /// Watches the links of one replica.
 #[derive(Debug, Default)]

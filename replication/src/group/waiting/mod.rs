@@ -28,6 +28,7 @@
 //! the writes that it has not logged yet.
 
 mod congestion;
+mod election;
 mod stage;
 
 use std::sync::Mutex;
@@ -36,7 +37,7 @@ use strandline_disk::canary;
 use strandline_disk::sync::lock;
 
 use self::congestion::Congestion;
-pub use self::congestion::SendQueue;
+pub(super) use self::election::HeartbeatDelays;
 use self::stage::Stage;
 pub(super) use self::stage::{Position, Wait};
 use super::proposals::fragments::APPLY_US_MAX;
@@ -51,7 +52,7 @@ pub(super) const SLOW_AFTER_US: u64 = 100_000;
 pub const DELAYED_US_MAX: u64 = 30_000_000;
 
 /// A delay counts as continuing for this long, which outlasts a retransmission by TCP.
-pub(super) const REPORT_US: u64 = 300_000;
+const REPORT_US: u64 = 300_000;
 
 /// A reason why requests are slow although their group makes progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -29,8 +29,8 @@ use self::received::ReceivedForwards;
 use crate::group::message::QUERY_LEN_MAX;
 use crate::group::proposals::{Forwarded, Registry, lock};
 use crate::group::{
-    Completion, Effects, Failure, ForwardNumber, NodeId, PeerMessage, Proposal, Refusal, Tag,
-    Waiter,
+    Completion, Effects, Failure, ForwardNumber, LogId, NodeId, PeerMessage, Proposal, Refusal,
+    Tag, Waiter,
 };
 
 /// A forwarded proposal is reported as unknown after this time. If an election is going to reveal
@@ -177,8 +177,28 @@ impl Forwarding {
         effects.messages.push((leader, PeerMessage::Forward { id, number, term, format, entries }));
     }
 
+    /// Takes the fields of a [`PeerMessage::ForwardReply`].
+    pub(in crate::group) fn receive_reply(
+        &self,
+        id: u64,
+        executed: u64,
+        last: LogId,
+        failure: Option<Failure>,
+        replies: Vec<u8>,
+    ) {
+        // This node's own log may have answered the proposal already, or it has timed out.
+        let Some(Forwarded { waiter, count, .. }) = self.take(id) else { return };
+
+        // A reply that contradicts itself or the proposal proves nothing about the outcome.
+        if executed <= count && failure.is_none() == (executed == count) {
+            Waiter { replies, ..waiter }.complete(executed, last, failure)
+        } else {
+            waiter.fail(Failure::Unknown)
+        }
+    }
+
     /// Removes a proposal that this node has sent. The caller must complete it.
-    pub(in crate::group) fn take(&self, id: u64) -> Option<Forwarded> {
+    fn take(&self, id: u64) -> Option<Forwarded> {
         self.registry.with_forwarded(|all| all.remove(&id))
     }
 
@@ -402,7 +422,7 @@ mod tests {
         for (len, expected) in [(LARGE_LEN - 1, [0, 0]), (2_000_000, [1, 0])] {
             let mut forwarding = Forwarding::new(Arc::default(), 100_000, [1, 2, 3]);
             let waiter = Waiter { replies: vec![0; len], ..forwarding.waiter(NodeId(2), 0, 0) };
-            waiter.complete(1, crate::group::LogId::default(), None);
+            waiter.complete(1, LogId::default(), None);
             assert_eq!(forwarding.take_replies(0).len(), 1);
 
             let counts = [999_999, 1_000_000].map(|now_us| {

@@ -8,19 +8,23 @@
 //! sends a query instead. The leader then repeats its reply, or refuses a proposal that has not
 //! arrived and drops it if it arrives later. Only after that refusal are the writes sent again.
 
+mod fields;
+mod mode;
+
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use super::leadership::REASON_LEN_MAX;
-use super::mode::message::KINDS as MODE_KINDS;
-use super::time::WRONG_CLOCKS_MAX;
-use super::{
-    Backlog, ClockReport, Failure, GroupId, Impairment, LogId, ModeMessage, NodeId, Refusal,
-    WrongClock,
+pub use self::fields::{
+    Backlog, ClockReport, Copies, Failure, ForwardNumber, Impairment, WrongClock,
 };
+pub(super) use self::fields::{REASON_LEN_MAX, WRONG_CLOCKS_MAX};
+use self::mode::KINDS as MODE_KINDS;
+pub(super) use self::mode::LIST_LEN_MAX;
+pub use self::mode::{Hop, ModeMessage, RelayedAck};
+use super::{GroupId, LogId, NodeId, Refusal};
 use crate::raft::message::fields::{Field, Reader, put_len, put_slice, put_words};
-use crate::{Body, Envelope, Error, MemberRole, Result, Role, Status, Term};
+use crate::{Body, Envelope, Error, Result};
 
 const RAFT: u8 = 1;
 const FORWARD: u8 = 2;
@@ -155,37 +159,6 @@ pub enum PeerMessage {
         /// `None` if the node is not the leader in the entry's term or a later one.
         copies: Option<Copies>,
     },
-}
-
-/// The position of a forwarded proposal among those of its node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ForwardNumber {
-    /// A random number that differs each time that the follower's replica is opened.
-    pub incarnation: u64,
-    /// Counts the proposals of the incarnation, from 1.
-    pub sequence: u64,
-}
-
-/// The nodes that have the log on disk up to some entry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Copies {
-    /// Whether the leader has it.
-    pub on_leader: bool,
-    /// How many other nodes have it, not counting witnesses.
-    pub replicas: usize,
-}
-
-impl Copies {
-    /// Counts the copies of `entry`. Only a leader of the entry's term or a later one can tell,
-    /// because an older leader's log may have a different entry at that index.
-    pub fn count(status: &Status, entry: LogId) -> Option<Copies> {
-        if status.role != Role::Leader || status.term < Term(entry.term) {
-            return None;
-        }
-        let data = status.peers.iter().filter(|peer| peer.role != MemberRole::Witness);
-        let replicas = data.filter(|peer| peer.matched >= entry.index).count();
-        Some(Copies { on_leader: status.durable >= entry.index, replicas })
-    }
 }
 
 impl PeerMessage {
@@ -370,7 +343,7 @@ impl PeerMessage {
 }
 
 /// Reads the length of a list as a `u64`, which must be in `allowed`.
-pub(super) fn take_count(input: &mut Reader<'_>, allowed: RangeInclusive<u64>) -> Result<u64> {
+fn take_count(input: &mut Reader<'_>, allowed: RangeInclusive<u64>) -> Result<u64> {
     let count = input.take()?;
     if allowed.contains(&count) { Ok(count) } else { Err(input.invalid("invalid count")) }
 }

@@ -4,14 +4,14 @@
 //! leader uses the members' reports to route around cut links, and to learn that all of them know a
 //! new commit rule.
 //!
-//! They are the kinds 16 to 19 of `group/message.rs`.
+//! They are the kinds 16 to 19 of the parent module.
 
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
-use super::Hop;
-use crate::group::message::take_count;
+use super::take_count;
 use crate::group::{NodeId, PeerMessage};
 use crate::raft::message::fields::{Reader, put_slice, put_words};
 use crate::{Body, Envelope, ReplicaId, Result, Term};
@@ -22,10 +22,10 @@ const LAYOUT: u8 = 18;
 const REPORT: u8 = 19;
 
 /// The kinds of group message that this module decodes.
-pub(in crate::group) const KINDS: RangeInclusive<u8> = RELAY..=REPORT;
+pub(super) const KINDS: RangeInclusive<u8> = RELAY..=REPORT;
 
 /// The most items in any list of a message.
-pub(super) const LIST_LEN_MAX: usize = 256;
+pub(in crate::group) const LIST_LEN_MAX: usize = 256;
 
 /// A message that serves a group's replication mode. Any of them may be lost or duplicated.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,20 +67,38 @@ pub struct RelayedAck {
     pub hops: u8,
 }
 
+/// A link that carries entries, and how far its receiver is behind its sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hop {
+    /// The node that sends the entries.
+    pub from: NodeId,
+    /// The node that receives them.
+    pub to: NodeId,
+    /// The entries that `from` has and `to` does not have on disk.
+    pub lag_entries: u64,
+    /// The approximate size of those entries.
+    pub lag_bytes: u64,
+    /// The delay that this hop adds, in milliseconds. Its resolution is one tick.
+    pub lag_ms: u64,
+}
+
 impl ModeMessage {
     /// Addresses `append` to the first of `members`, if there is one.
-    pub(super) fn relay(append: Envelope, members: &[ReplicaId]) -> Option<(NodeId, PeerMessage)> {
+    pub(in crate::group) fn relay(
+        append: Envelope,
+        members: &[ReplicaId],
+    ) -> Option<(NodeId, PeerMessage)> {
         let (&to, rest) = members.split_first()?;
         let relay = ModeMessage::Relay { append: Envelope { to, ..append }, rest: rest.to_vec() };
         Some((NodeId::hosting(to), PeerMessage::Mode(relay)))
     }
 
-    pub(in crate::group) fn is_urgent(&self) -> bool {
+    pub(super) fn is_urgent(&self) -> bool {
         matches!(self, Self::Layout { .. } | Self::Report { .. })
     }
 
     /// Appends the kind and the fields to `out`.
-    pub(in crate::group) fn encode(&self, out: &mut Vec<u8>) {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Relay { append, rest } => {
                 out.push(RELAY);
@@ -115,7 +133,7 @@ impl ModeMessage {
     }
 
     /// Decodes the fields of a message of `kind`. Relayed entries share the memory of `fields`.
-    pub(in crate::group) fn decode(kind: u8, fields: &Bytes) -> Result<ModeMessage> {
+    pub(super) fn decode(kind: u8, fields: &Bytes) -> Result<ModeMessage> {
         let mut input = Reader::sharing(fields, 0);
         let message = match kind {
             RELAY => {
