@@ -583,7 +583,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let db = open_replicated(dir.path());
         let group = db.store().replica().unwrap().host();
-        assert_eq!(group.since_delayed(std::time::Duration::MAX), None);
+        let since_busy = || group.delays().since(strandline_replication::group::Delay::Busy);
+        assert_eq!(since_busy(), None);
 
         // The replica notices an ingestion only if one of its ticks meets it.
         wait_until(|| {
@@ -592,7 +593,7 @@ mod tests {
                 ingestion.put(&db, key.to_string(), [7; 500]).unwrap();
             }
             ingestion.commit().unwrap();
-            group.since_delayed(std::time::Duration::MAX).is_some()
+            since_busy().is_some()
         });
     }
 }

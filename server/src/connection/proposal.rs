@@ -16,7 +16,7 @@ use strandline_redis::executor::{self, OPCODE_COMMAND, OPCODE_WATCH, Stop, take_
 use strandline_redis::request::Envelope;
 use strandline_redis::resp::Args;
 use strandline_redis::slots::Closed;
-use strandline_replication::group::DELAYED_US_MAX;
+use strandline_replication::group::Deadline;
 
 use super::batch::Role;
 use super::commands::blocking::{self, Wait};
@@ -36,10 +36,6 @@ use crate::proxy::{PUBLISHED, Stamp, encode_error};
 /// How often a batch is proposed again after its whole round was refused for lack of disk space. A
 /// round that is simply too large for the remaining space would be refused for ever.
 const FULL_RETRIES_MAX: u32 = 3;
-
-/// How often the timeout of an old batch starts again because it was spent behind slow work. A batch
-/// that deposes every leader would otherwise be repeated for ever.
-const EXTENSIONS_MAX: u32 = 2;
 
 /// A batch of this many bytes waits for its turn among the other large ones.
 const LARGE_BATCH_LEN: usize = 32 << 10;
@@ -623,7 +619,7 @@ impl Connection {
         }
 
         let first_began = began;
-        let mut extensions = 0;
+        let mut deadline = Deadline::new(timeout, self.server.excused_delays());
         let mut full_refusals = 0;
         loop {
             // The caller checks the batch again, and then proposes what is still allowed.
@@ -673,17 +669,10 @@ impl Connection {
                 _ => false,
             };
 
-            // The time that a delay has taken must not be missing for the election.
             if is_transient
-                && extensions < EXTENSIONS_MAX
                 && !canary!("server/slow-work-uses-up-retries")
-                && group
-                    .since_delayed(self.server.excused_delays(), first_began.elapsed())
-                    .is_some_and(|since| since < began.elapsed())
+                && deadline.restarts(first_began.elapsed(), began.elapsed(), &group.delays())
             {
-                // An election on slow disks takes many attempts, and has its own limit.
-                let is_old = first_began.elapsed().as_micros() >= DELAYED_US_MAX.into();
-                extensions += u32::from(is_old);
                 began = Instant::now();
             }
 

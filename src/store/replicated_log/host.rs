@@ -12,7 +12,7 @@ use strandline_engine::Index;
 use strandline_node as node;
 use strandline_node::cluster::ClusterVersion;
 use strandline_node::{GroupHandle, Node, NodeId, Refusal, Waiter};
-use strandline_replication::group::{Delay, TimeUncertainty};
+use strandline_replication::group::{DelayReport, TimeUncertainty};
 
 use super::format::Reply;
 use super::window::{WINDOW_SIZE_MAX, WINDOW_SIZE_MIN};
@@ -64,9 +64,8 @@ pub(crate) trait Host: Send + Sync {
     /// Returns the leader, unless the replica has failed.
     fn leadership(&self) -> Result<Leadership>;
 
-    /// Returns the time since slow work, a saturated link or a slow disk last delayed a write that
-    /// has `waited` this long. Such a delay is a sign of progress, and extends the timeout.
-    fn since_delayed(&self, waited: Duration) -> Option<Duration>;
+    /// Returns the delays, such as slow work, that are signs of progress and extend a timeout.
+    fn delays(&self) -> DelayReport;
     /// Returns whether an error has stopped the replica.
     fn has_stopped(&self) -> bool;
     fn is_removed(&self) -> bool;
@@ -229,8 +228,8 @@ impl Host for RealHost {
         })
     }
 
-    fn since_delayed(&self, waited: Duration) -> Option<Duration> {
-        self.group.since_delayed(&Delay::ALL, waited)
+    fn delays(&self) -> DelayReport {
+        self.group.delays()
     }
 
     fn has_stopped(&self) -> bool {

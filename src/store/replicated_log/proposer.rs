@@ -48,7 +48,7 @@ use strandline_engine as engine;
 use strandline_engine::{ENTRY_HEADER_LEN, Index, KeyspaceId, OpKind, Read};
 use strandline_node::cluster::ClusterVersion;
 use strandline_node::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter};
-use strandline_replication::Request;
+use strandline_replication::group::{Deadline, Delay, Request};
 
 use super::format::{
     Body, INTERNAL, Outcome, Reply, SESSION_END, decode_failure, encode_failure, reply_key,
@@ -569,7 +569,7 @@ impl Proposer {
     /// Waits until the thread may have work.
     fn sleep(&self, mut state: MutexGuard<'_, State>, settling: Option<&Settling>) {
         // A new write need not wake this thread, because it times out later than the first job.
-        let mut left = self.timeout.saturating_sub(self.waited(&state)).max(RETRY_PAUSE);
+        let mut left = self.time_left(&state).max(RETRY_PAUSE);
         let until = |time: Instant| time.saturating_duration_since(waiting::now());
         match state.next_attempt() {
             Next::Now(_) => return,
@@ -597,16 +597,16 @@ impl Proposer {
     }
 
     fn is_late(&self, state: &State) -> bool {
-        !state.jobs.is_empty() && self.waited(state) >= self.timeout
+        !state.jobs.is_empty() && self.time_left(state).is_zero()
     }
 
-    /// Returns for how long the first job has waited without any sign of progress. A large write can
+    /// Returns how much longer the first job may wait without any sign of progress. A large write can
     /// take longer than the timeout, and so can the writes that wait while it is applied.
-    fn waited(&self, state: &State) -> Duration {
+    fn time_left(&self, state: &State) -> Duration {
         let len = state.jobs.front().map_or(0, |job| job.write.size());
         let sending = Duration::from_secs((len / FORWARDED_BYTES_PER_SECOND_MIN) as u64);
-        let waited = state.waited().saturating_sub(sending);
-        self.host.since_delayed(waited).map_or(waited, |since| waited.min(since))
+        let age = state.waited().saturating_sub(sending);
+        Deadline::new(self.timeout, &Delay::ALL).left(age, &self.host.delays()).unwrap_or_default()
     }
 
     /// Prepares the next attempt after a setback, or fails the writes that cannot succeed in time.
@@ -650,7 +650,7 @@ impl Proposer {
 
         // Only a repetition in the same session can tell whether an uncertain request has taken
         // effect. If there can be none, its caller gets `Error::Unknown`.
-        let is_late = self.waited(&state) + RETRY_PAUSE >= self.timeout;
+        let is_late = self.time_left(&state) <= RETRY_PAUSE;
         let cannot_repeat = is_lasting || setback == Setback::Forgotten;
         if is_late || cannot_repeat && state.session.uncertain() > 0 {
             return self.give_up(state, &error);
@@ -694,14 +694,14 @@ impl Proposer {
     /// Fails the writes that may have taken effect with `Error::Unknown`, and the others with
     /// `error` if they have timed out.
     fn give_up(&self, mut state: MutexGuard<'_, State>, error: &Error) {
-        if !state.jobs.is_empty() && self.waited(&state) + RETRY_PAUSE >= self.timeout {
+        if !state.jobs.is_empty() && self.time_left(&state) <= RETRY_PAUSE {
             state.last_timeout = Some((waiting::now(), error.clone()));
         }
 
         for _ in 0..state.session.give_up() {
             state.finish_first(Err(Error::Unknown));
         }
-        while !state.jobs.is_empty() && self.waited(&state) + RETRY_PAUSE >= self.timeout {
+        while !state.jobs.is_empty() && self.time_left(&state) <= RETRY_PAUSE {
             state.finish_first(Err(error.clone()));
         }
     }

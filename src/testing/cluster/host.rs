@@ -20,7 +20,7 @@ use strandline_engine as engine;
 use strandline_engine::{Index, View};
 use strandline_replication::cluster::ClusterVersion;
 use strandline_replication::group::{
-    Delay, GroupMember, NodeId, Proposal, Refusal, Shared, Waiter,
+    Delay, DelayReport, GroupMember, NodeId, Proposal, Refusal, Shared, Waiter,
 };
 use strandline_simulation::world::swarm::{FaultClass, Swarm};
 use strandline_simulation::world::time::{Clock, MILLISECOND, Time};
@@ -304,14 +304,13 @@ impl Host for SimulatedHost {
         Ok(*lock(&self.announced))
     }
 
-    fn since_delayed(&self, waited: Duration) -> Option<Duration> {
+    fn delays(&self) -> DelayReport {
         let now = self.run.scheduler.time();
-        let steady_us = lock(&self.clock).steady_us(now);
-        let waited_us = u64::try_from(waited.as_micros()).unwrap_or(u64::MAX);
-        let delayed = self.shared.since_delayed(&Delay::ALL, waited_us, steady_us);
-
-        let stalled = lock(&self.stalled_until).map(|end| now.0.saturating_sub(end.0));
-        delayed.into_iter().chain(stalled).min().map(Duration::from_micros)
+        let mut report = self.shared.delays(lock(&self.clock).steady_us(now));
+        if let Some(end) = *lock(&self.stalled_until) {
+            report.note(Delay::Busy, Duration::from_micros(now.0.saturating_sub(end.0)));
+        }
+        report
     }
 
     fn has_stopped(&self) -> bool {

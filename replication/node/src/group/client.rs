@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use strandline_replication::cluster::{ChangeError, MapChange};
 use strandline_replication::group::{
-    self, AdminCommand, Completion, CompletionSink, Failure, NodeId, Refusal, Tag, Waiter,
+    AdminCommand, Completion, CompletionSink, Deadline, Failure, NodeId, Refusal, Tag, Waiter,
 };
 use tokio::sync::oneshot;
 
@@ -20,9 +20,6 @@ use crate::sync::{lock, until};
 use crate::{ClusterStatus, Error, GroupHandle, Result};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
-
-/// A read waits at most this long beyond its timeout for a group that is busy.
-const READ_EXTENSION_MAX: Duration = Duration::from_secs(60);
 
 /// The pause before the result of a leadership transfer or a removal is checked again. A transfer
 /// is then also requested again, which is safe because the request is idempotent.
@@ -52,8 +49,7 @@ impl GroupHandle {
         }
 
         let began = Instant::now();
-        let timeout = self.inner.request_timeout;
-        let mut deadline = Delay::new(timeout);
+        let mut deadline = Delay::new(self.inner.request_timeout);
         loop {
             // The same read continues through all extensions. A new one would get a later read
             // index, and could wait behind further large entries.
@@ -62,7 +58,7 @@ impl GroupHandle {
                 if let Some(confirmed) = until(&mut deadline, &mut read).await {
                     break confirmed;
                 }
-                let left = self.read_extension(began, timeout);
+                let left = self.read_extension(began);
                 deadline = Delay::new(left.ok_or_else(|| self.explain(Refusal::NoQuorum))?);
             };
 
@@ -73,23 +69,10 @@ impl GroupHandle {
         }
     }
 
-    /// Returns how much longer a read should wait after its `timeout` has passed, or `None` if it
-    /// should fail. A read waits until the entries before it are applied, and a large entry can
-    /// take longer than the timeout. The timeout therefore counts from the last time at which the
-    /// group was seen to be delayed by such work:
-    ///
-    /// ```text
-    /// extension = min(timeout - time since the last delay, timeout + 60 s - time since `began`)
-    /// ```
-    ///
-    /// With a timeout of 10 s, a read in a group that was last delayed 3 s ago waits 7 s more.
-    #[doc(hidden)]
-    pub fn read_extension(&self, began: Instant, timeout: Duration) -> Option<Duration> {
-        let left_max = timeout.saturating_add(READ_EXTENSION_MAX).saturating_sub(began.elapsed());
-        let left = timeout
-            .saturating_sub(self.since_delayed(&group::Delay::ALL, began.elapsed())?)
-            .min(left_max);
-        (!left.is_zero()).then_some(left)
+    /// Returns how much longer a read that `began` then may wait. It waits until the entries before
+    /// it are applied, and a large entry can take longer than the timeout.
+    fn read_extension(&self, began: Instant) -> Option<Duration> {
+        Deadline::of_read(self.inner.request_timeout).left(began.elapsed(), &self.delays())
     }
 
     /// Submits one encoded entry at once. [`Proposed::wait`] returns its outcome.
@@ -122,7 +105,7 @@ impl GroupHandle {
         }
         // The deadline is polled first, so that no attempt starts after it.
         if until(&mut Delay::new(RETRY_PAUSE), &mut *deadline).await.is_some() {
-            let left = self.read_extension(began, self.inner.request_timeout);
+            let left = self.read_extension(began);
             *deadline = Delay::new(left.ok_or_else(|| self.explain(refusal))?);
         }
         Ok(())

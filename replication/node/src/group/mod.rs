@@ -29,8 +29,9 @@ use strandline_disk::Disk;
 use strandline_engine::{Durability, Engine, EngineOptions, Index};
 use strandline_replication::cluster::planner::LeaderAdvice;
 use strandline_replication::group::{
-    AdminCommand, Application, Copies, Delay, GroupId, GroupMachine, GroupMember, Input, LogId,
-    NodeId, NodeList, Refusal, Shared, TimeUncertainty, Waiter, WrongClock,
+    AdminCommand, Application, Copies, Deadline, Delay, DelayReport, GroupId, GroupMachine,
+    GroupMember, Input, LogId, NodeId, NodeList, Refusal, Shared, TimeUncertainty, Waiter,
+    WrongClock,
 };
 use strandline_replication::{Participation, Status};
 use strandline_wal::Tail;
@@ -255,10 +256,9 @@ impl GroupHandle {
         self.inner.shared.report_stuck_executor();
     }
 
-    /// Returns the time since the last of `delays` that excuses a request which has `waited` this
-    /// long, or `None` if there was none. The request's timeout counts from then.
+    /// Returns the delays that extend the [`Deadline`] of a request.
     #[doc(hidden)]
-    pub fn since_delayed(&self, delays: &[Delay], waited: Duration) -> Option<Duration> {
+    pub fn delays(&self) -> DelayReport {
         let Inner { db, shared, .. } = &*self.inner;
         let now_us = clock::steady_us();
         if let Some(execution) = shared.execution() {
@@ -274,23 +274,21 @@ impl GroupHandle {
             }
         }
 
-        let waited_us = u64::try_from(waited.as_micros()).unwrap_or(u64::MAX);
-        shared.since_delayed(delays, waited_us, now_us).map(Duration::from_micros)
+        shared.delays(now_us)
     }
 
     /// Whether a change of the leader or the members, which began `waited` ago, has taken longer than
     /// `timeout`. While a disk is slow, that time does not run.
     #[doc(hidden)]
     pub fn is_overdue(&self, waited: Duration, timeout: Duration) -> bool {
-        let since = self.since_delayed(&[Delay::SlowDisk], waited);
-        waited >= timeout && since.is_none_or(|since| since >= timeout)
+        Deadline::new(timeout, &[Delay::SlowDisk]).left(waited, &self.delays()).is_none()
     }
 
     /// How long ago the group was last known to be occupied by a slow request, such as a script or
     /// a large write, or `None` if it never was.
     #[doc(hidden)]
     pub fn since_busy(&self) -> Option<Duration> {
-        self.since_delayed(&[Delay::Busy], Duration::ZERO)
+        self.delays().since(Delay::Busy)
     }
 
     /// Blocks until the log is on this node's disk up to `index`. In a local group, those entries

@@ -17,7 +17,7 @@ use strandline_engine::{
 
 use super::round;
 use crate::group::proposals::{Matcher, Registry, lock};
-use crate::group::waiting::{Delay, Delays, Position};
+use crate::group::waiting::{Delay, DelayReport, Delays, Position};
 use crate::group::{
     Execution, Executor, GroupTime, LogId, READING_ROUND, ROUND, ReplyBuffer, Waiter,
 };
@@ -143,17 +143,16 @@ impl Shared {
         Index(self.published.load(Ordering::Acquire))
     }
 
-    /// Returns the microseconds since the last of `delays` that excuses a request which has waited
-    /// for `waited_us`, or `None` if there was none. The request's timeout counts from then. `now_us`
-    /// is on the steady clock.
-    pub fn since_delayed(&self, delays: &[Delay], waited_us: u64, now_us: u64) -> Option<u64> {
+    /// Returns the delays that a [`Deadline`](crate::group::Deadline) follows. `now_us` is on the
+    /// steady clock.
+    pub fn delays(&self, now_us: u64) -> DelayReport {
         // The executor keeps its own record, because it also runs without a member.
         if let Some(busy_us) =
             self.execution().map(|execution| execution.busy_us()).filter(|us| *us > 0)
         {
             self.delays.note(Delay::Busy, busy_us);
         }
-        self.delays.since(delays, waited_us, now_us)
+        self.delays.report(now_us)
     }
 
     /// Looks for a [slow disk](Delay::SlowDisk) in a group that has no member, and thus no ticks.

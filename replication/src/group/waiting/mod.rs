@@ -2,8 +2,8 @@
 //!
 //! A request times out once it has had no outcome for its timeout, *counted from the last delay*. A
 //! delay is a known reason why requests are slow although the group makes progress. Drivers only
-//! report facts. [`Waiting::tick`] finds the delays, and [`Delays::since`] is the one function that
-//! tells a proposer how much of its time they excuse.
+//! report facts. [`Waiting::tick`] finds the delays, and [`Deadline::left`] is the one function that
+//! tells a proposer or a reader how much time it has.
 //!
 //! | [`Delay`] | It is noted while | On which nodes | Module |
 //! |---|---|---|---|
@@ -19,7 +19,7 @@
 //! |---|--:|---|
 //! | `SLOW_AFTER_US` | 100 ms | A shorter wait is no delay. |
 //! | [`HUNG_AFTER_US`](crate::HUNG_AFTER_US) | 5 s | A wait without any progress is no longer a delay. |
-//! | [`DELAYED_US_MAX`] | 30 s | Only `Busy` still excuses an older request. Its causes have their own limits. |
+//! | `DELAYED_MAX` | 30 s | Only `Busy` still excuses an older request. Its causes have their own limits. |
 //!
 //! A partition looks like a `Backlog` until the leader is lost. That delay is then withdrawn, because
 //! another node may be able to serve the clients.
@@ -28,15 +28,18 @@
 //! the writes that it has not logged yet.
 
 mod congestion;
+mod deadline;
 mod election;
 mod stage;
 
 use std::sync::Mutex;
+use std::time::Duration;
 
 use strandline_disk::canary;
 use strandline_disk::sync::lock;
 
 use self::congestion::Congestion;
+pub use self::deadline::{Deadline, Delay, DelayReport};
 pub(super) use self::election::HeartbeatDelays;
 use self::stage::Stage;
 pub(super) use self::stage::{Position, Wait};
@@ -47,30 +50,8 @@ use crate::{HUNG_AFTER_US, RaftReplica, Role};
 /// Work that has waited for this many microseconds is delayed.
 pub(super) const SLOW_AFTER_US: u64 = 100_000;
 
-/// A full link or slow disks excuse a request only until it has waited for this many microseconds.
-/// Other traffic could otherwise keep it waiting for ever.
-pub const DELAYED_US_MAX: u64 = 30_000_000;
-
 /// A delay counts as continuing for this long, which outlasts a retransmission by TCP.
 const REPORT_US: u64 = 300_000;
-
-/// A reason why requests are slow although their group makes progress.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Delay {
-    /// Slow work is in progress, such as a script or a large write.
-    Busy,
-    /// A link to the leader or to a follower is saturated.
-    Congested,
-    /// The disk of a member is slow.
-    SlowDisk,
-    /// Writes are waiting for the other members, for any reason.
-    Backlog,
-}
-
-impl Delay {
-    /// Every kind of delay.
-    pub const ALL: [Delay; 4] = [Self::Busy, Self::Congested, Self::SlowDisk, Self::Backlog];
-}
 
 /// The delays of one replica, which its member shares with the proposers.
 #[derive(Debug, Default)]
@@ -98,13 +79,14 @@ impl Delays {
         wait
     }
 
-    /// Returns the time since the last of `delays` that excuses a request of the age `waited_us`.
-    pub(super) fn since(&self, delays: &[Delay], waited_us: u64, now_us: u64) -> Option<u64> {
-        let records = lock(&self.0);
-        let excuses = |delay: &&Delay| **delay == Delay::Busy || waited_us < DELAYED_US_MAX;
-        let noted =
-            delays.iter().filter(excuses).filter_map(|delay| records.noted_us[*delay as usize]);
-        noted.max().map(|at_us| now_us.saturating_sub(at_us))
+    pub(super) fn report(&self, now_us: u64) -> DelayReport {
+        let mut report = DelayReport::default();
+        for (delay, noted_us) in Delay::ALL.into_iter().zip(lock(&self.0).noted_us) {
+            if let Some(at_us) = noted_us {
+                report.note(delay, Duration::from_micros(now_us.saturating_sub(at_us)));
+            }
+        }
+        report
     }
 }
 
@@ -169,8 +151,9 @@ impl Waiting {
 
         let is_overdue = self.disk.is_hung() || commit.is_hung() || held_us >= HUNG_AFTER_US;
         let is_excused = || {
-            let since_us = delays.since(&Delay::ALL, held_us + HUNG_AFTER_US, now_us);
-            facts.is_executing || since_us.is_some_and(|since_us| since_us < REPORT_US)
+            let deadline = Deadline::new(Duration::from_micros(REPORT_US), &Delay::ALL);
+            let age = Duration::from_micros(held_us + HUNG_AFTER_US);
+            facts.is_executing || deadline.left(age, &delays.report(now_us)).is_some()
         };
         Verdict {
             postpones_forwards: is_busy,

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use strandline_disk::SimulatedDisk;
 use strandline_engine::{Changes, Entry, KeyspaceId};
@@ -215,10 +216,8 @@ impl Groups {
     /// When a node last noted one of `delays`, on its steady clock, or 0.
     pub fn delayed_us(&self, id: u64, delays: &[Delay]) -> u64 {
         let now_us = self.now.steady_us;
-        self.running[&id]
-            .shared()
-            .since_delayed(delays, 0, now_us)
-            .map_or(0, |since| now_us - since)
+        let since = self.running[&id].shared().delays(now_us).since_excused(delays, Duration::ZERO);
+        since.map_or(0, |since| now_us - u64::try_from(since.as_micros()).unwrap())
     }
 
     pub fn now(&self) -> Now {

@@ -97,7 +97,7 @@ pub(in crate::connection) fn hold_until_confirmed(connection: &mut Connection) -
 /// cluster map before it can confirm them.
 fn is_disk_slow(core: &Core, waited: Duration) -> bool {
     let is_slow = |store: &Arc<Store>| {
-        let since = store.group().since_delayed(&[Delay::SlowDisk], waited);
+        let since = store.group().delays().since_excused(&[Delay::SlowDisk], waited);
         since.is_some_and(|since| since < core.write_timeout())
     };
     core.excused_delays().contains(&Delay::SlowDisk) && core.stores().iter().any(is_slow)

@@ -9,6 +9,7 @@ use strandline_node::platform::clock::Instant;
 use strandline_node::{Completion, Failure, GroupHandle, LogId, Refusal, Tag, Waiter};
 use strandline_redis::executor::REPORTS_WRITTEN;
 use strandline_redis::resp::Protocol;
+use strandline_replication::group::Deadline;
 use tokio::time::Sleep;
 
 use crate::connection::batch::Batch;
@@ -16,10 +17,10 @@ use crate::connection::event_loop::Slot;
 use crate::connection::mailbox::Mailbox;
 use crate::core::{Core, PERMIT_LEN};
 
-/// The timeout is split into this many waits, and at least [`WAIT_PARTS_MIN`] of them must pass. A
-/// busy thread thus gets enough turns to flush and apply the batch before it times out.
-const WAIT_PARTS: u32 = 16;
-const WAIT_PARTS_MIN: u32 = 6;
+/// A waiting batch is looked at this many times within its timeout, and at least [`TURNS_MIN`] times.
+/// A busy thread thus gets enough turns to flush and apply the batch before it times out.
+const TURNS: u32 = 16;
+const TURNS_MIN: u32 = 6;
 
 /// Returns the completion of a proposal of which nothing is known to have been executed.
 pub(in crate::connection) fn failed(failure: Failure) -> Completion {
@@ -65,7 +66,7 @@ impl Proposer {
         }
 
         self.submit(group, batch, protocol, cost);
-        self.finished(group, began + timeout, timeout).await.unwrap_or_else(|| {
+        self.finished(group, began, timeout).await.unwrap_or_else(|| {
             group.report_timeout();
             failed(Failure::Unknown)
         })
@@ -87,17 +88,17 @@ impl Proposer {
         }
     }
 
-    /// Waits for the submitted batch. Returns `None` if it misses `deadline`, unless a slow request,
-    /// a full link or slow disks have delayed the group within the last `timeout`.
+    /// Waits for the submitted batch. Returns `None` if it misses its [`Deadline`].
     async fn finished(
         &mut self,
         group: &GroupHandle,
-        deadline: Instant,
+        began: Instant,
         timeout: Duration,
     ) -> Option<Completion> {
-        let part = deadline.saturating_duration_since(Instant::now()) / WAIT_PARTS;
-        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
-        for waited in 1_u32.. {
+        let end = began + timeout;
+        let part = end.saturating_duration_since(Instant::now()) / TURNS;
+        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(end)));
+        for turn in 1_u32.. {
             timer.as_mut().reset(Instant::now() + part.max(Duration::from_millis(1)));
             tokio::select! {
                 biased;
@@ -105,11 +106,9 @@ impl Proposer {
                 () = timer.as_mut() => {}
             }
 
-            // A long stall caused by another connection counts as only one wait.
-            let age = timeout + deadline.elapsed();
-            let since_delayed = group.since_delayed(self.core.excused_delays(), age);
-            let is_excused = since_delayed.is_some_and(|elapsed| elapsed < timeout);
-            if waited >= WAIT_PARTS_MIN && Instant::now() >= deadline && !is_excused {
+            // A long stall caused by another connection counts as only one turn.
+            let deadline = Deadline::new(timeout, self.core.excused_delays());
+            if deadline.left(began.elapsed(), &group.delays()).is_none() && turn >= TURNS_MIN {
                 break;
             }
             // The thread that polls the log may be busy too.

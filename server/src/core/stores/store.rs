@@ -15,6 +15,7 @@ use strandline_redis::executor::expiry::Backlog;
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::executor::{Executed, OPCODE_RELEASE};
 use strandline_redis::request::{self, Envelope};
+use strandline_replication::group::Deadline;
 
 use super::fitness::Fitness;
 use super::load::{Load, LoadMeter};
@@ -324,7 +325,7 @@ impl Store {
             if let Ok(output) = tokio::time::timeout(left, &mut read).await {
                 return Some(output);
             }
-            left = self.group.read_extension(began, timeout)?;
+            left = Deadline::of_read(timeout).left(began.elapsed(), &self.group.delays())?;
         }
     }
 

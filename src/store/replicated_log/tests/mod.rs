@@ -14,7 +14,7 @@ use strandline_engine as engine;
 use strandline_engine::{Entry, EntryHeader, Index, Read};
 use strandline_node::cluster::ClusterVersion;
 use strandline_node::{Failure, NodeId, Refusal, Waiter};
-use strandline_replication::group::{Application, Proposal, TimeUncertainty};
+use strandline_replication::group::{Application, DelayReport, Proposal, TimeUncertainty};
 
 use super::format::{Body, INTERNAL, Outcome, body_of, decode_request};
 use super::handler::tests::Log;
@@ -120,8 +120,8 @@ impl Host for Node {
         Ok(Leadership { is_leader: false, leader: None, term: 0 })
     }
 
-    fn since_delayed(&self, _: Duration) -> Option<Duration> {
-        None
+    fn delays(&self) -> DelayReport {
+        DelayReport::default()
     }
 
     fn has_stopped(&self) -> bool {
