@@ -22,7 +22,6 @@ use strandline_engine::{Batch, KeyspaceId, Read};
 use strandline_simulation::scheduler::{Scheduler, join_all};
 use strandline_simulation::world::RunResult;
 use strandline_simulation::world::swarm::Swarm;
-use strandline_simulation::world::time::Time;
 use strandline_simulation::world::violation::{CheckResult, ensure};
 
 use crate::profiles::WINDOW;
@@ -76,11 +75,6 @@ pub(crate) fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
         _ => Some(512 << 10),
     };
 
-    // Some upgrades come so late that all faults meet the old formats.
-    let span = if has_bursts { 1 } else { 2 } * swarm.shape.fault_phase;
-    let upgrade =
-        random.chance(if has_bursts { 200 } else { 600 }).then(|| Time(random.below(span)));
-
     let window_len = window_size.unwrap_or(DEFAULT_WINDOW_SIZE) / WRITE_COST;
     let client = async move |client: &Client| {
         let may_burst = has_bursts && client.notes(|writes| *writes < BURST_WRITES_MAX);
@@ -90,7 +84,7 @@ pub(crate) fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
             act(client).await
         }
     };
-    let setup = Setup { window_size, upgrade };
+    let setup = Setup { window_size };
     ClusterTest::new(open, client).simulate(check, check_replica, setup, swarm, is_traced)
 }
 

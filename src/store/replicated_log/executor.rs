@@ -35,8 +35,8 @@ use strandline_replication::group::{
 };
 
 use super::format::{
-    Body, OPEN_ORDERED_SESSION, OPEN_SESSION, Outcome, UPKEEP, body_of, decode_request,
-    encode_failure, is_request, malformed,
+    Body, OPEN_ORDERED_SESSION, Outcome, UPKEEP, body_of, decode_request, encode_failure,
+    is_request, malformed,
 };
 use super::handler::HandlerState;
 use super::proof::has_reads;
@@ -110,7 +110,7 @@ impl CommandExecutor {
         let request = Entry::decode(NOT_LOGGED, bytes)?;
         match request.header.kind {
             kind if is_request(kind) => {}
-            OPEN_SESSION | OPEN_ORDERED_SESSION | UPKEEP => {
+            OPEN_ORDERED_SESSION | UPKEEP => {
                 self.stop_predicting();
                 return Ok(bytes.to_vec());
             }

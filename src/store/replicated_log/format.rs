@@ -25,7 +25,7 @@ pub(crate) const OPEN_ANONYMOUS_SESSION: EntryKind = EntryKind(32);
 pub(crate) const REQUEST: EntryKind = EntryKind(33);
 /// A request of such a session that is executed only after the one with the previous number.
 pub(crate) const FOLLOWING_REQUEST: EntryKind = EntryKind(34);
-/// Opens a bitmap session for a node's process. Its id is the entry's index.
+/// Opens a bitmap session for a node's process. Only earlier versions wrote this.
 pub(crate) const OPEN_SESSION: EntryKind = EntryKind(35);
 /// Releases the replies that a process has received (see `upkeep`). It has no reply itself.
 pub(crate) const UPKEEP: EntryKind = EntryKind(36);
@@ -70,8 +70,8 @@ const TAG_INGEST: u8 = 12;
 /// The way in which the replicas remember the requests of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SessionKind {
-    /// They keep a bit and a reply for each of the last 128 numbers. Cluster versions 1 and 2 have
-    /// only this kind.
+    /// They keep a bit and a reply for each of the last 128 numbers. Only the logs of earlier
+    /// versions have this kind.
     Bitmap,
     /// They keep the next number, and any amount of requests can be in flight.
     Ordered,
@@ -152,7 +152,8 @@ pub(crate) fn node_key(node: u64) -> [u8; 8] {
     node.to_le_bytes()
 }
 
-/// Returns the entry that opens a bitmap session for the process `owner` of `node`.
+/// Returns the entry with which earlier versions opened a bitmap session.
+#[cfg(test)]
 pub(crate) fn opening_entry(node: NodeId, owner: u32) -> Vec<u8> {
     let header = EntryHeader::of_kind(OPEN_SESSION).encode();
     [&header[..], &node.0.to_le_bytes(), &owner.to_le_bytes()].concat()
@@ -187,7 +188,7 @@ pub(crate) enum Body<'a> {
     Command { version: u32, is_repetition: bool, bytes: &'a [u8] },
     /// The reply and the writes of a command. Unless the outcome is final, it has not run.
     Result { outcome: Outcome, detail: &'a [u8], batch: &'a [u8] },
-    /// Forgets the time of the latest command. It needs cluster version 2.
+    /// Forgets the time of the latest command.
     ResetTime,
 }
 

@@ -46,8 +46,7 @@ use crate::store::write::key_locks::{Claim, KeyLocks, LockId};
 use crate::store::write::{INTERNAL_KEYSPACE, lock};
 
 /// The saved state is this magic, the latest time of a command, and the tables of sessions. Version
-/// 2 has no ordered sessions, and is written while there are none, so that a node can be downgraded
-/// until the cluster version is raised. Version 1 had no time either.
+/// 2 had no ordered sessions, and version 1 had no time either.
 const STATE_MAGIC: [u8; 4] = *b"SLE3";
 const STATE_MAGIC_V2: [u8; 4] = *b"SLE2";
 const STATE_MAGIC_V1: [u8; 4] = *b"SLE1";
@@ -364,8 +363,7 @@ impl group::Application for RequestHandler {
 
     fn state(&self) -> Vec<u8> {
         let sessions = lock(&self.state.sessions);
-        let magic = if sessions.has_ordered() { STATE_MAGIC } else { STATE_MAGIC_V2 };
-        let mut state = [&magic[..], &self.command_time_ms.to_le_bytes()].concat();
+        let mut state = [&STATE_MAGIC[..], &self.command_time_ms.to_le_bytes()].concat();
         sessions.encode(&mut state);
         state
     }
@@ -528,7 +526,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_saved_state_and_the_internal_rows_match_the_golden_file() {
+    fn the_entries_of_a_bitmap_session_give_the_state_of_version_2() {
         let log = Log::open(&SimulatedDisk::new(1));
         let mut opening = opening_entry(NodeId(9), 7);
         EntryHeader::stamp_time(&mut opening, 600).unwrap();
@@ -542,14 +540,15 @@ pub(super) mod tests {
         let mut golden =
             golden(include_str!("../../../tests/testdata/format/v2/library-state.txt"));
         let (_, state) = golden.remove(0);
-        assert_eq!(log.db.machine_state()[..], [&b"SLG3"[..], &state].concat());
+        let upgraded = [&b"SLE3"[..], &state[4..], &[0; 4]].concat();
+        assert_eq!(log.db.machine_state()[..], [&b"SLG3"[..], &upgraded].concat());
         let view = log.db.view();
         let rows = view.range(INTERNAL, engine::Range::all()).map(Result::unwrap);
         assert_eq!(rows.map(|(key, value)| (key, value.to_vec())).collect::<Vec<_>>(), golden);
 
         let mut restored = RequestHandler::new();
         group::Application::restore(&mut restored, &state).unwrap();
-        assert_eq!(group::Application::state(&restored), state);
+        assert_eq!(group::Application::state(&restored), upgraded);
     }
 
     #[test]
@@ -560,7 +559,7 @@ pub(super) mod tests {
         group::Application::restore(&mut restored, &old).unwrap();
         assert_eq!(
             group::Application::state(&restored),
-            [&b"SLE2"[..], &[0; 8], &old[4..]].concat()
+            [&b"SLE3"[..], &[0; 8], &old[4..], &[0; 4]].concat()
         );
     }
 
@@ -583,10 +582,8 @@ pub(super) mod tests {
         }
     }
 
-    /// Regression: the whole attempt was sent again in a new session, so `second` was written
-    /// twice.
     #[test]
-    fn an_attempt_is_not_repeated_if_a_session_with_the_same_id_has_executed_part_of_it() {
+    fn a_session_with_the_same_id_executes_no_request_of_a_lost_one() {
         let open_session = |log: &Log, owner| {
             let mut session = Session::new(NodeId(1), owner);
             let done = log.append(&[&session.begin_opening(0).unwrap()]);
@@ -600,17 +597,26 @@ pub(super) mod tests {
         let mut other = open_session(&log, 2);
         assert_eq!(log.attempt(&mut other, &["other"]), 1);
 
-        // Request 1 of `lost` collides with the other owner's and is refused, but request 2 is
-        // executed.
         assert_eq!(log.attempt(&mut lost, &["first", "second"]), 0);
         let has = |key: &[u8]| log.db.get(KeyspaceId::DEFAULT, key).unwrap().is_some();
-        assert!(!has(b"first") && has(b"second"));
-        assert_eq!((lost.setback(), lost.uncertain()), (Some(&Setback::Forgotten), 2));
+        assert!(!has(b"first") && !has(b"second"));
 
-        // An attempt of which nothing was executed is simply sent again.
-        assert_eq!(log.attempt(&mut other, &["refused"]), 0);
-        other.resume();
-        assert!(other.begin_opening(1).is_some());
+        // Nothing of the attempt was executed, so it is simply sent again in a new session.
+        assert_eq!((lost.setback(), lost.uncertain()), (Some(&Setback::Forgotten), 0));
+        lost.resume();
+        assert!(lost.begin_opening(1).is_some());
+    }
+
+    #[test]
+    fn a_request_of_a_bitmap_session_waits_for_its_predecessor() {
+        let log = Log::open(&SimulatedDisk::new(1));
+        let session = log.session();
+        let second = Label { position: 1, ..bitmap_label(session, 2) };
+        let send = || log.send_at(NOW_MS, second, &Body::Write { proof: b"", batch: b"" }).outcome;
+
+        assert_eq!(send(), Outcome::Early);
+        log.put((session, 1), b"", "first");
+        assert_eq!(send(), Outcome::Done);
     }
 
     #[test]

@@ -10,7 +10,6 @@ use std::time::Duration;
 use strandline_engine as engine;
 use strandline_engine::Index;
 use strandline_node as node;
-use strandline_node::cluster::ClusterVersion;
 use strandline_node::{GroupHandle, Node, NodeId, Refusal, Waiter};
 use strandline_replication::group::{DelayReport, TimeUncertainty};
 
@@ -32,8 +31,6 @@ pub(crate) trait Host: Send + Sync {
     fn time_uncertainty(&self) -> TimeUncertainty {
         TimeUncertainty::default()
     }
-    /// Returns the newest formats that may be written, unless the node is fenced.
-    fn cluster_version(&self) -> Option<ClusterVersion>;
     /// Returns the most bytes of this process's writes that may be in flight.
     fn window_size(&self) -> usize {
         window_size_for(self.engine())
@@ -167,10 +164,6 @@ impl Host for RealHost {
 
     fn time_uncertainty(&self) -> TimeUncertainty {
         self.group.time_uncertainty()
-    }
-
-    fn cluster_version(&self) -> Option<ClusterVersion> {
-        self.node.map().map(|map| map.formats.active)
     }
 
     fn submit(&self, _: u64, entries: Vec<Vec<u8>>, waiter: Waiter) {

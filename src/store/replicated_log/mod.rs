@@ -40,7 +40,7 @@ use strandline_engine as engine;
 use strandline_engine::Entry;
 use strandline_node as node;
 use strandline_node::Refusal;
-use strandline_node::cluster::{ChangeError, ClusterVersion};
+use strandline_node::cluster::ChangeError;
 
 use self::format::{
     Body, INTERNAL, SKIPPED_SLOTS, WRITE_LEN_MAX, decode_request, is_request, skipped_key,
@@ -137,13 +137,6 @@ impl ReplicatedLog {
 
     /// Implements [`Db::reset_time`](crate::Db::reset_time).
     pub(crate) fn reset_time(&self) -> Result<()> {
-        let needed = ClusterVersion::TIME_RESET;
-        if self.host().cluster_version().is_some_and(|active| active < needed) {
-            return Err(Error::InvalidArgument(format!(
-                "resetting the time needs cluster version {needed}; call raise_cluster_version first"
-            )));
-        }
-
         let request = Action::Request(Body::ResetTime.encode());
         self.propose(Arc::new(Write::durable(request)), |_| ())?.wait()?;
         // The reply can arrive before this node has applied the entry.

@@ -46,7 +46,6 @@ use futures_channel::oneshot;
 use strandline_disk::canary;
 use strandline_engine as engine;
 use strandline_engine::{ENTRY_HEADER_LEN, Index, KeyspaceId, OpKind, Read};
-use strandline_node::cluster::ClusterVersion;
 use strandline_node::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter};
 use strandline_replication::group::{Deadline, Delay, Request};
 
@@ -287,16 +286,10 @@ impl Proposer {
         }
 
         let mut token = lock(&self.last_token);
-        let version = self.host.cluster_version();
         let window_size = self.host.window_size();
 
         let mut state = lock(&self.queue.state);
         state.window.resize(window_size);
-        if version >= Some(ClusterVersion::ORDERED_SESSIONS)
-            || canary!("library/cluster-version-ignored")
-        {
-            state.session.allow_ordered();
-        }
         let Some(positions) = self.queue.due_attempt(&mut state) else { return false };
 
         *token += 1;

@@ -31,9 +31,7 @@ use super::history::History;
 use super::program::{CLIENTS_PER_NODE, Run};
 use super::report::Report;
 use super::types::Types;
-use crate::store::replicated_log::format::{
-    Body, OPEN_ORDERED_SESSION, OPEN_SESSION, Outcome, Reply, body_of, decode_failure,
-};
+use crate::store::replicated_log::format::{Body, Outcome, Reply, body_of, decode_failure};
 use crate::store::replicated_log::handler::RequestHandler;
 use crate::store::replicated_log::host::CheckReply;
 use crate::store::replicated_log::proof::{Proof, has_reads};
@@ -76,8 +74,6 @@ pub(super) struct Audit {
     ended: BTreeSet<ProcessId>,
     /// The processes that have registered a machine.
     machines: BTreeMap<ProcessId, CheckReply>,
-    /// The processes whose session has the format of the previous cluster version.
-    not_upgraded: BTreeSet<ProcessId>,
     /// The writes that have taken effect, whose callers have died without an outcome, and which the
     /// history does not show yet.
     orphans: Vec<usize>,
@@ -153,7 +149,6 @@ impl Audit {
             started: BTreeMap::new(),
             ended: BTreeSet::new(),
             machines: BTreeMap::new(),
-            not_upgraded: BTreeSet::new(),
             orphans: Vec::new(),
             runs_due: BTreeMap::new(),
             applied_at: Vec::new(),
@@ -241,11 +236,6 @@ impl Audit {
     /// Puts the id of a write into an entry that proposes it.
     pub(super) fn mark(&mut self, process: ProcessId, sequence: u64, bytes: &mut [u8]) {
         let entry = Entry::decode(Index(0), bytes).expect("the proposer has encoded it");
-        if entry.header.kind == OPEN_SESSION {
-            self.not_upgraded.insert(process);
-        } else if entry.header.kind == OPEN_ORDERED_SESSION && self.not_upgraded.remove(&process) {
-            self.stats.upgraded_sessions += 1;
-        }
         let Some(body) = body_of(&entry) else { return };
 
         let id = *self.ids.entry((process, sequence)).or_insert(self.writes.len());
@@ -478,22 +468,6 @@ pub(super) struct AuditedHandler {
     pub run: Arc<Run>,
 }
 
-impl AuditedHandler {
-    /// Checks that a program of the previous cluster version could still take this replica's place,
-    /// until the version is raised. The new formats begin with the opening of a session.
-    fn check_formats(&self, entry: &Entry<'_>) {
-        let mut audit = lock(&self.run.audit);
-        let is_new = entry.header.kind == OPEN_ORDERED_SESSION;
-        let is_raised =
-            self.run.program.setup.upgrade.is_none_or(|raised| audit.history.now() >= raised);
-        if !is_raised && (is_new || !self.handler.state().starts_with(b"SLE2")) {
-            let reason =
-                format!("entry {} needs a cluster version that is not active", entry.index);
-            audit.keep(Err(Violation::new(Checker::Invariant, reason)));
-        }
-    }
-}
-
 impl Application for AuditedHandler {
     fn keyspaces(&self) -> &[(&'static str, KeyspaceId)] {
         self.handler.keyspaces()
@@ -514,9 +488,7 @@ impl Application for AuditedHandler {
         reply: ReplyBuffer<'_>,
     ) -> engine::Result<()> {
         let Some(body) = body_of(entry) else {
-            self.handler.apply(entry, changes, reply)?;
-            self.check_formats(entry);
-            return Ok(());
+            return self.handler.apply(entry, changes, reply);
         };
 
         // Later replicas only have to agree with the first.

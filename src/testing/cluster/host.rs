@@ -18,12 +18,11 @@ use std::time::Duration;
 use event_listener::Event;
 use strandline_engine as engine;
 use strandline_engine::{Index, View};
-use strandline_replication::cluster::ClusterVersion;
 use strandline_replication::group::{
     Delay, DelayReport, GroupMember, NodeId, Proposal, Refusal, Shared, Waiter,
 };
 use strandline_simulation::world::swarm::{FaultClass, Swarm};
-use strandline_simulation::world::time::{Clock, MILLISECOND, Time};
+use strandline_simulation::world::time::{Clock, Time};
 
 use super::audit::ProcessId;
 use super::holdups::Holdups;
@@ -42,9 +41,6 @@ const VIEWS_MAX: usize = 256;
 
 /// During the faults, one run of a command in this many is discarded.
 const DISCARDS_ONE_IN: u64 = 10;
-
-/// A process learns of a new cluster version within this many microseconds.
-const VERSION_DELAY_MAX: u64 = 300 * MILLISECOND;
 
 /// The default window holds at least this many small writes.
 const LARGE_WINDOW_LEN: u64 = 8192;
@@ -76,8 +72,6 @@ pub(super) struct SimulatedHost {
     /// The number of reads and writes that have failed.
     failures: AtomicU64,
     requests: Mutex<Vec<Request>>,
-    /// When this process learns that the cluster version has been raised.
-    upgrade: Option<Time>,
     /// The sequence numbers of the last full window, until one of them is proposed again.
     full_window: Mutex<Range<u64>>,
     /// Whether the window has become full since the event loop last asked.
@@ -103,10 +97,8 @@ impl SimulatedHost {
     ) -> Self {
         let db = member.replica().engine().clone();
         let unknown = Leadership { is_leader: false, leader: None, term: 0 };
-        let learn = |raised: Time| raised.after(run.scheduler.random(VERSION_DELAY_MAX));
 
         Self {
-            upgrade: run.program.setup.upgrade.map(learn),
             full_window: Mutex::default(),
             has_filled_window: AtomicBool::new(false),
             apply_backlog: AtomicU64::new(0),
@@ -227,11 +219,6 @@ impl Host for SimulatedHost {
     fn now_ms(&self) -> u64 {
         let steady_us = lock(&self.clock).steady_us(self.run.scheduler.time());
         self.shared.time().at(steady_us).unwrap_or_else(|| self.wall_ms())
-    }
-
-    fn cluster_version(&self) -> Option<ClusterVersion> {
-        let is_raised = self.upgrade.is_none_or(|learned| self.run.scheduler.time() >= learned);
-        Some(if is_raised { ClusterVersion::NEWEST } else { ClusterVersion::TIME_RESET })
     }
 
     fn window_size(&self) -> usize {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use strandline_engine::Read;
 use strandline_simulation::scheduler::{Scheduler, Thread};
-use strandline_simulation::world::time::{MILLISECOND, Time};
+use strandline_simulation::world::time::MILLISECOND;
 use strandline_simulation::world::violation::{CheckResult, Checker, Violation};
 
 use super::audit::Audit;
@@ -81,9 +81,6 @@ pub(super) struct Program {
 pub struct Setup {
     /// The bytes of writes that each process may have in flight, if a memory budget lowers that.
     pub window_size: Option<usize>,
-    /// When the operator raises the cluster version from the previous one. Each process learns of
-    /// that a little later. With `None`, the cluster is founded with the newest version.
-    pub upgrade: Option<Time>,
 }
 
 /// One build of the program.

@@ -118,8 +118,6 @@ stats! {
     scans,
     /// Sessions opened.
     sessions,
-    /// Processes of the library that replaced their session because the cluster version rose.
-    upgraded_sessions,
     /// Proposals that filled the window of their process, so that further writes had to wait.
     full_windows,
     /// Full windows with at least 8,192 writes.

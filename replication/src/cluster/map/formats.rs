@@ -29,13 +29,6 @@ impl ClusterVersion {
     /// The first formats.
     pub const FIRST: Self = Self(1);
 
-    /// Adds the request with which the library resets the time of a replicated store.
-    pub const TIME_RESET: Self = Self(2);
-
-    /// Adds the library's ordered sessions, in which a process can have thousands of writes in
-    /// flight.
-    pub const ORDERED_SESSIONS: Self = Self(3);
-
     /// The version that every program supports whose peer protocol can connect to this one.
     pub const BASELINE: Self = Self(4);
 

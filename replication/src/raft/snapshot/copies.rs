@@ -8,9 +8,6 @@
 //! 2. Each sends a probe answer with the nonce [`ANSWER`], and with the last entry that it has both
 //!    committed and made durable. The end of its log would prove nothing, because a leader may yet
 //!    replace the entries there.
-//!
-//! An older program treats the question as an ordinary probe, and repeats its nonce. The witness
-//! ignores that answer, and keeps its log.
 
 use std::collections::BTreeMap;
 
@@ -39,9 +36,7 @@ impl Copies {
             return;
         };
 
-        // To an older leader, the question would look like a new incarnation of this recovery.
-        let is_recovering = core.recovery_status() == RecoveryStatus::RecoveringTail;
-        if !is_recovering && self.ticks.is_multiple_of(core.retry_ticks()) {
+        if self.ticks.is_multiple_of(core.retry_ticks()) {
             let last = Index(core.log().last());
             for voter in data_voters(core).filter(|voter| self.of(*voter) < wanted) {
                 core.send(voter, Body::Probe { nonce: QUESTION, last }, output);

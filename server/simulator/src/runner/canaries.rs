@@ -140,7 +140,6 @@ pub const CANARIES: &[Canary] = &[
     canary("library/proof-not-checked").within(40, "library").by(&[Transactions]),
     canary("library/proof-omits-scans").within(40, "library").by(&[Transactions]),
     canary("library/retry-gets-new-number").within(40, "library").by(&[ExactlyOnce, Rejection]),
-    canary("library/abandoned-request-stays-valid").within(40, "library").by(&[Linearizability]),
     canary("library/recent-deletions-ignored")
         .within(200, "library")
         .by(&[Transactions, Agreement]),
@@ -151,7 +150,6 @@ pub const CANARIES: &[Canary] = &[
         .within(200, "library")
         .by(&[Transactions, Agreement]),
     canary("library/pending-reads-trusted").within(200, "library").by(&[Transactions, Agreement]),
-    canary("library/early-request-executed").within(40, "library").by(&[Linearizability]),
     canary("library/gap-in-session-ignored").within(40, "window").by(&[Replies, Linearizability]),
     canary("library/abandoned-number-reused").within(40, "window").by(&[
         Replies,
@@ -161,7 +159,6 @@ pub const CANARIES: &[Canary] = &[
     canary("library/span-covers-other-entries").within(40, "window").by(&[Replies]),
     canary("library/stored-reply-ignored").within(40, "window").by(&[Replies]),
     canary("library/spans-not-saved").within(40, "window").by(&[Agreement, Replies]),
-    canary("library/cluster-version-ignored").within(40, "library").by(&[Invariant]),
     canary("library/deadline-ignored").within(40, "library").by(&[Transactions]),
     canary("cluster/founded-without-all-nodes").within(200, "forming").by(&[Split]),
     canary("cluster/founded-beside-a-cluster").within(200, "forming").by(&[Split]),

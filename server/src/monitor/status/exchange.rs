@@ -71,8 +71,7 @@ pub(in crate::monitor) async fn fetch_events(monitor: &Monitor) {
     monitor.core.events.merge(records.filter_map(Result::ok));
 }
 
-/// Sends the settings of this node, which has the id `own`, to the others, and notes theirs. An
-/// older release does not answer.
+/// Sends the settings of this node, which has the id `own`, to the others, and notes theirs.
 pub(in crate::monitor) async fn swap_settings(monitor: &Monitor, own: u64) {
     let settings = Json(monitor.observed().settings.get(&own).cloned().unwrap_or_default());
     for (peer, settings) in ask_all(monitor, &SwapSettings { settings }).await {

@@ -11,9 +11,6 @@
 //! 4. If requests are given up, their proposals may still be on their way. The session skips their
 //!    numbers. Once a later request has been executed, the replicas refuse all abandoned ones.
 //!
-//! A process has a bitmap session until the cluster version allows ordered ones. It then waits for
-//! its attempts in flight, and replaces the session.
-//!
 //! This module does no I/O. The proposer drives it, and keeps the unfinished requests. Both identify
 //! those by their *positions*, where 0 is the oldest.
 
@@ -22,10 +19,10 @@ use std::ops::Range;
 
 use strandline_disk::canary;
 use strandline_replication::Request;
-use strandline_replication::group::{Completion, Failure, NodeId, Refusal, SESSION_WINDOW};
+use strandline_replication::group::{Completion, Failure, NodeId, Refusal};
 
 use crate::store::replicated_log::format::{
-    Label, Outcome, Reply, SessionKind, opening_entry, ordered_opening_entry,
+    Label, Outcome, Reply, SessionKind, ordered_opening_entry,
 };
 
 /// After a setback, only this many requests may be in flight, and one more for each reply, as in
@@ -42,9 +39,6 @@ pub(crate) const BACKLOG_LEN_MAX: usize = 1024;
 pub(crate) struct Session {
     /// The first number without a final reply, or `None` until a session has been opened.
     next: Option<Request>,
-    kind: SessionKind,
-    /// The kind that the cluster version asks for.
-    wanted_kind: SessionKind,
     /// The id of the previous session, or 0.
     replaced: u64,
     node: NodeId,
@@ -93,8 +87,6 @@ impl Session {
     pub(crate) fn new(node: NodeId, owner: u32) -> Self {
         Self {
             next: None,
-            kind: SessionKind::Bitmap,
-            wanted_kind: SessionKind::Bitmap,
             replaced: 0,
             node,
             owner,
@@ -113,31 +105,16 @@ impl Session {
         self.next.map(|next| Request { number: next.number - 1, ..next })
     }
 
-    /// Notes that every replica understands ordered sessions.
-    pub(crate) fn allow_ordered(&mut self) {
-        self.wanted_kind = SessionKind::Ordered;
-    }
-
-    /// Returns whether a session must be opened before the next request. Uncertain requests keep
-    /// theirs, because no other would recognize them.
-    fn must_open(&self) -> bool {
-        self.next.is_none() || self.kind != self.wanted_kind && self.uncertain == 0
-    }
-
     /// Returns the positions that the next attempt may cover. An attempt takes a prefix of this
     /// range.
     pub(crate) fn room(&self) -> Range<usize> {
-        if self.setback.is_some() || self.must_open() && !self.attempts.is_empty() {
+        if self.setback.is_some() || self.next.is_none() && !self.attempts.is_empty() {
             return 0..0;
         }
 
         // While uncertain requests are retried, no new ones are sent. If the retry is given up, the
         // new ones are then known to have had no effect.
-        let end = match self.kind {
-            _ if self.uncertain > 0 => self.uncertain,
-            SessionKind::Bitmap => SESSION_WINDOW as usize,
-            SessionKind::Ordered => usize::MAX,
-        };
+        let end = if self.uncertain > 0 { self.uncertain } else { usize::MAX };
         self.sent..end.min(self.limit)
     }
 
@@ -153,18 +130,13 @@ impl Session {
     /// Starts an attempt with the entry that opens the session, if that is needed. `token` must be
     /// new, and is the sequence number in the tag of the proposal.
     pub(crate) fn begin_opening(&mut self, token: u64) -> Option<Vec<u8>> {
-        if !self.must_open() {
+        if self.next.is_some() {
             return None;
         }
         assert!(self.is_idle(), "no request still needs the previous session");
 
-        self.leave();
-        self.kind = self.wanted_kind;
         self.attempts.push_back(Attempt { token, count: 0, done: None });
-        Some(match self.kind {
-            SessionKind::Bitmap => opening_entry(self.node, self.owner),
-            SessionKind::Ordered => ordered_opening_entry(self.node, self.owner, self.replaced),
-        })
+        Some(ordered_opening_entry(self.node, self.owner, self.replaced))
     }
 
     /// Starts an attempt with the first `count` requests of the [room](Self::room), and returns
@@ -182,16 +154,12 @@ impl Session {
 
         let next = self.next.expect("the session is open");
         let positions = self.sent..self.sent + count;
-        assert!(
-            self.kind == SessionKind::Ordered || positions.end as u64 <= SESSION_WINDOW,
-            "the replicas can cache every reply"
-        );
         self.sent = positions.end;
         self.attempts.push_back(Attempt { token, count, done: None });
 
-        let Self { kind, owner, .. } = *self;
+        let owner = self.owner;
         positions.map(move |position| Label {
-            kind,
+            kind: SessionKind::Ordered,
             request: Request { number: next.number + position as u64, ..next },
             owner,
             position: u32::try_from(position).expect("the window is bounded"),
@@ -240,10 +208,7 @@ impl Session {
                 Outcome::Early => _ = self.setback.get_or_insert(Setback::Overtaken),
                 Outcome::NoMachine => _ = self.setback.get_or_insert(Setback::NoMachine),
                 // This request was executed, but an earlier one has no outcome yet. Outcomes are
-                // reported in order, so it is retried too, and gets its cached reply then. The
-                // earlier one may also have expired: after a forced recovery, another bitmap session
-                // can have the same id. If that session has used only number 1, our request 1 collides
-                // with it and gets `Expired`, while our request 2 is executed.
+                // reported in order, so it is retried too, and gets its cached reply then.
                 _ if self.setback.is_some() => is_uncertain = true,
                 _ => {
                     finished.push(reply);
@@ -301,7 +266,7 @@ impl Session {
                 self.uncertain, 0,
                 "a new session repeats nothing that may have taken effect"
             );
-            self.leave();
+            self.replaced = self.next.take().map_or(self.replaced, |last| last.session);
         }
 
         self.sent = 0;
@@ -309,7 +274,7 @@ impl Session {
         self.limit = SLOW_START_LEN;
         self.backlog_replies = None;
         if self.uncertain > 0 && canary!("library/retry-gets-new-number") {
-            self.skip(SESSION_WINDOW);
+            self.skip(self.uncertain as u64);
         }
     }
 
@@ -349,29 +314,15 @@ impl Session {
     pub(crate) fn give_up(&mut self) -> usize {
         let in_flight = if self.attempts.is_empty() { 0 } else { self.sent };
         let unknown = std::mem::take(&mut self.uncertain).max(in_flight);
-        if unknown > 0 {
-            // An abandoned proposal may still arrive, and must not take effect after a later write.
-            // A bitmap session refuses only the numbers that are far below its highest one.
-            self.skip(match self.kind {
-                SessionKind::Ordered if canary!("library/abandoned-number-reused") => 0,
-                SessionKind::Ordered => unknown as u64,
-                SessionKind::Bitmap if canary!("library/abandoned-request-stays-valid") => {
-                    SESSION_WINDOW / 8
-                }
-                SessionKind::Bitmap => 2 * SESSION_WINDOW,
-            });
+
+        // An abandoned proposal may still arrive, and must not take effect after a later write.
+        if !canary!("library/abandoned-number-reused") {
+            self.skip(unknown as u64);
         }
 
         self.attempts.clear();
         self.resume();
         unknown
-    }
-
-    /// Makes the next attempt open a new session.
-    fn leave(&mut self) {
-        if let Some(last) = self.next.take() {
-            self.replaced = last.session;
-        }
     }
 
     fn skip(&mut self, count: u64) {
@@ -416,33 +367,9 @@ mod tests {
     }
 
     #[test]
-    fn a_bitmap_session_is_replaced_only_when_all_its_requests_have_an_outcome() {
-        let mut session = Session::new(NodeId(1), 7);
-        session.begin_opening(1).unwrap();
-        session.finish_attempt(completion(1, &Ok(Outcome::Done)));
-        drop(session.begin_attempt(2, 1));
-        assert_eq!(session.room(), 1..SESSION_WINDOW as usize);
-
-        session.allow_ordered();
-        assert!(session.room().is_empty());
-        session.finish_attempt(completion(2, &Err(Failure::Unknown)));
-        session.resume();
-        assert!(session.begin_opening(3).is_none());
-        assert_eq!(session.begin_attempt(3, 1).next().unwrap().kind, SessionKind::Bitmap);
-
-        session.finish_attempt(completion(3, &Ok(Outcome::Done)));
-        session.begin_opening(4).unwrap();
-        session.finish_attempt(completion(4, &Ok(Outcome::Done)));
-        assert_eq!(session.room(), 0..SLOW_START_LEN + 1);
-        session.end_slow_start();
-        assert_eq!(session.room(), 0..usize::MAX);
-    }
-
-    #[test]
     fn a_lasting_backlog_lowers_the_limit_by_its_excess_but_a_burst_does_not() {
         for (is_lasting, expected) in [(false, usize::MAX), (true, 4000 + BACKLOG_LEN_MAX)] {
             let mut session = Session::new(NodeId(1), 7);
-            session.allow_ordered();
             session.begin_opening(1).unwrap();
             session.finish_attempt(completion(1, &Ok(Outcome::Done)));
 

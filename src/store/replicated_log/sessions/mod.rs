@@ -8,14 +8,13 @@
 //! | [`ordered`] | every replica | the table of ordered sessions |
 //! | [`upkeep`] | both | opens and closes sessions, and removes stored replies |
 //!
-//! The table of bitmap sessions is the replication crate's `ReplyCache`. It serves the logs of
-//! earlier releases, and clusters whose version has not been raised.
+//! The table of bitmap sessions is the replication crate's `ReplyCache`. No process opens such a
+//! session, but the log of an earlier release can still have its entries.
 
 pub(super) mod client;
 mod ordered;
 pub(super) mod upkeep;
 
-use strandline_disk::canary;
 use strandline_engine::{Changes, Index, Result};
 use strandline_replication::group::{ReplyCache, Request, RequestState};
 
@@ -52,8 +51,7 @@ impl Sessions {
             return self.ordered.standing(label);
         }
 
-        let leaves_gap = label.position > 0 && self.bitmap.leaves_gap(label.request);
-        if leaves_gap && !canary!("library/early-request-executed") {
+        if label.position > 0 && self.bitmap.leaves_gap(label.request) {
             Standing::Early
         } else if self.bitmap.is_new(label.request) {
             Standing::Due
@@ -102,11 +100,7 @@ impl Sessions {
     /// Uses up the number of a request in a copy of the table, which afterwards serves only for
     /// [`standing`](Self::standing).
     pub(super) fn predict(&mut self, label: &Label) {
-        match label.kind {
-            SessionKind::Ordered => self.ordered.predict(label),
-            // The index serves only to choose a session for eviction, and the copy evicts none.
-            SessionKind::Bitmap => self.bitmap.replay(Index(0), Some(label.request)),
-        }
+        self.ordered.predict(label);
     }
 
     /// Opens the session that is named by `index`. If the table is full, it closes the least
@@ -147,16 +141,9 @@ impl Sessions {
         self.bitmap.sessions_unused_since(index).chain(self.ordered.unused_since(index))
     }
 
-    /// Returns whether the encoding has a table of ordered sessions.
-    pub(super) fn has_ordered(&self) -> bool {
-        !self.ordered.is_empty()
-    }
-
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         self.bitmap.encode(out);
-        if self.has_ordered() {
-            self.ordered.encode(out);
-        }
+        self.ordered.encode(out);
     }
 
     pub(super) fn decode(bytes: &[u8], has_ordered: bool) -> Result<Self> {

@@ -85,10 +85,6 @@ impl Span {
 }
 
 impl OrderedSessions {
-    pub(super) fn is_empty(&self) -> bool {
-        self.sessions.is_empty()
-    }
-
     pub(super) fn has(&self, id: u64) -> bool {
         self.sessions.contains_key(&id)
     }

@@ -3,12 +3,14 @@
 use std::time::Instant;
 
 use strandline_engine::KeyspaceId;
+use strandline_node::{Completion, LogId};
 
 use super::*;
 use crate::Options;
 use crate::store::log::Log as StoreLog;
 use crate::store::queue::{Queue, Submitted};
 use crate::store::replicated_log::ReplicatedLog;
+use crate::store::replicated_log::format::Reply;
 use crate::store::replicated_log::sessions::client::BACKLOG_LEN_MAX;
 use crate::store::replicated_log::window::{WINDOW_SIZE_MAX, cost};
 use crate::store::write::history::WriteSet;
@@ -224,7 +226,7 @@ fn a_fatal_command_in_a_large_window_is_abandoned_alone() {
 
 #[test]
 pub(super) fn a_write_that_was_given_up_cannot_follow_one_of_the_next_session() {
-    let [group, _] = Group::of_each_version();
+    let group = Group::open(&SimulatedDisk::new(1));
     let process = group.start_process(1);
     process.execute(b"first");
 
@@ -241,9 +243,16 @@ pub(super) fn a_write_that_was_given_up_cannot_follow_one_of_the_next_session() 
     }
     assert!(matches!(ticket.wait(), Err(Error::Unknown)));
 
-    drop(group.take_held());
-    *lock(&group.version) = ClusterVersion::ORDERED_SESSIONS;
-    process.0.push(put(2), |_| ()).unwrap().wait().unwrap();
+    // The next write is told that its session is gone, although the replicas still have it.
+    let ticket = process.0.push(put(2), |_| ()).unwrap();
+    process.0.send();
+    wait_until(|| group.held_len() == 1);
+    let Waiter { tag, sink, .. } = group.take_held().remove(0).waiter;
+    let replies = Reply::plain(Outcome::Expired, Index(1)).encode();
+    sink.push(Completion { tag, replies, executed: 1, last: LogId::default(), failure: None });
+    sink.wake();
+    ticket.wait().unwrap();
+
     group.log.append(&[&late[0]]);
     assert!(group.has(2) && !group.has(1));
 }

@@ -12,7 +12,6 @@ use std::time::Duration;
 use strandline_disk::SimulatedDisk;
 use strandline_engine as engine;
 use strandline_engine::{Entry, EntryHeader, Index, Read};
-use strandline_node::cluster::ClusterVersion;
 use strandline_node::{Failure, NodeId, Refusal, Waiter};
 use strandline_replication::group::{Application, DelayReport, Proposal, TimeUncertainty};
 
@@ -34,7 +33,6 @@ struct Group {
     now_ms: Mutex<u64>,
     uncertainty: Mutex<TimeUncertainty>,
     deaths: AtomicU32,
-    version: Mutex<ClusterVersion>,
     /// While this is `Some`, it takes all proposals, which thus get no reply.
     held: Mutex<Option<Vec<Proposal>>>,
     backlog: Mutex<u64>,
@@ -63,10 +61,6 @@ impl Host for Node {
 
     fn time_uncertainty(&self) -> TimeUncertainty {
         *lock(&self.1.uncertainty)
-    }
-
-    fn cluster_version(&self) -> Option<ClusterVersion> {
-        Some(*lock(&self.1.version))
     }
 
     fn submit(&self, _: u64, mut entries: Vec<Vec<u8>>, waiter: Waiter) {
@@ -148,19 +142,9 @@ impl Group {
             now_ms: HOUR_MS.into(),
             uncertainty: Mutex::default(),
             deaths: 0.into(),
-            version: ClusterVersion::NEWEST.into(),
             held: Mutex::default(),
             backlog: Mutex::default(),
             proposals: 0.into(),
-        })
-    }
-
-    /// Returns a group for each kind of session.
-    fn of_each_version() -> [Arc<Self>; 2] {
-        [ClusterVersion::TIME_RESET, ClusterVersion::ORDERED_SESSIONS].map(|version| {
-            let group = Self::open(&SimulatedDisk::new(1));
-            *lock(&group.version) = version;
-            group
         })
     }
 
@@ -228,61 +212,57 @@ fn a_command_that_kills_two_leaders_is_abandoned_and_its_neighbours_are_not() {
 
 #[test]
 fn long_replies_are_released_and_closing_removes_the_rest() {
-    for group in Group::of_each_version() {
-        let process = group.start_process(1);
-        for _ in 0..12 {
-            process.execute(&[7; 200_000]);
-            assert!(group.replies().1 < 1_500_000);
-        }
-
-        process.execute(b"last");
-        process.0.stop();
-        process.0.close_session();
-        assert_eq!(group.replies(), (0, 0));
+    let group = Group::open(&SimulatedDisk::new(1));
+    let process = group.start_process(1);
+    for _ in 0..12 {
+        process.execute(&[7; 200_000]);
+        assert!(group.replies().1 < 1_500_000);
     }
+
+    process.execute(b"last");
+    process.0.stop();
+    process.0.close_session();
+    assert_eq!(group.replies(), (0, 0));
 }
 
 #[test]
 fn a_new_process_removes_the_replies_to_the_last_one_of_its_node() {
-    for group in Group::of_each_version() {
-        for node in [1, 2, 1, 1, 2] {
-            group.start_process(node).execute(b"only");
-        }
-        assert_eq!(group.replies().0, 2);
+    let group = Group::open(&SimulatedDisk::new(1));
+    for node in [1, 2, 1, 1, 2] {
+        group.start_process(node).execute(b"only");
     }
+    assert_eq!(group.replies().0, 2);
 }
 
 #[test]
 fn an_erasure_deletes_the_replies_to_idle_and_dead_processes() {
-    for group in Group::of_each_version() {
-        group.start_process(1).execute(b"to a dead process");
-        let idle = group.start_process(2);
-        idle.execute(b"first");
-        idle.execute(b"second");
+    let group = Group::open(&SimulatedDisk::new(1));
+    group.start_process(1).execute(b"to a dead process");
+    let idle = group.start_process(2);
+    idle.execute(b"first");
+    idle.execute(b"second");
 
-        let erasing = group.start_process(3);
-        let last = erasing.0.stored_replies().unwrap();
-        idle.execute(b"after the call");
-        assert!(erasing.0.release_replies(&last).unwrap());
-        assert_eq!(group.replies().0, 1);
-        idle.execute(b"in the same session");
-    }
+    let erasing = group.start_process(3);
+    let last = erasing.0.stored_replies().unwrap();
+    idle.execute(b"after the call");
+    assert!(erasing.0.release_replies(&last).unwrap());
+    assert_eq!(group.replies().0, 1);
+    idle.execute(b"in the same session");
 }
 
 #[test]
 fn the_session_of_a_process_that_has_long_been_idle_is_closed() {
-    for group in Group::of_each_version() {
-        let idle = group.start_process(1);
-        idle.execute(b"first");
+    let group = Group::open(&SimulatedDisk::new(1));
+    let idle = group.start_process(1);
+    idle.execute(b"first");
 
-        // Each opening sweeps. The first of these only finds that the session has been used.
-        for expected in [2, 1] {
-            *lock(&group.now_ms) += HOUR_MS;
-            group.start_process(2).execute(b"other");
-            assert_eq!(group.replies().0, expected);
-        }
-        idle.execute(b"in a new session");
+    // Each opening sweeps. The first of these only finds that the session has been used.
+    for expected in [2, 1] {
+        *lock(&group.now_ms) += HOUR_MS;
+        group.start_process(2).execute(b"other");
+        assert_eq!(group.replies().0, expected);
     }
+    idle.execute(b"in a new session");
 }
 
 #[test]

@@ -512,6 +512,13 @@ impl ControlDriver {
         if let Some(published) = self.control.map() {
             assert_eq!(published.cluster, map.cluster, "a node never changes its cluster");
             assert!(published.version <= map.version, "the cluster map must not go back");
+            if published.formats.active < map.formats.active {
+                tracing::info!(
+                    from = published.formats.active.0,
+                    to = map.formats.active.0,
+                    "the cluster has raised its version, so older programs can no longer run it"
+                );
+            }
         }
 
         let acceptors: Vec<u64> = map.acceptors.keys().map(|id| id.0).collect();
