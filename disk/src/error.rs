@@ -295,8 +295,25 @@ impl Error {
         source.raw_os_error() == Some(platform::TOO_MANY_FILES)
     }
 
+    /// Returns the feature that the file system lacks, if it has refused a sync for that reason.
+    fn missing_sync(&self) -> Option<String> {
+        let Error::Io { operation, source, .. } = self else { return None };
+        let feature = match *operation {
+            "fsync" => platform::SYNC_CALL.into(),
+            "fdatasync" => "fdatasync".into(),
+            "sync directory" => format!("{} of a directory", platform::SYNC_CALL),
+            _ => return None,
+        };
+        platform::is_among(source, platform::SYNC_UNSUPPORTED).then_some(feature)
+    }
+
     fn io_advice(&self) -> String {
-        if self.is_unreadable() {
+        if let Some(feature) = self.missing_sync() {
+            format!(
+                "; this file system does not support {feature}, as is common for SMB shares, so a \
+                 power cut could lose data; use a directory on a local disk"
+            )
+        } else if self.is_unreadable() {
             format!("; the data there cannot be read, so {}", repair_advice())
         } else if self.is_out_of_descriptors() {
             "; raise the limit on open files (`ulimit -n`, or `LimitNOFILE=` of a systemd service)"
@@ -309,5 +326,26 @@ impl Error {
         } else {
             String::new()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refused_sync_names_what_the_file_system_lacks() {
+        let message = |operation, number| {
+            let source = io::Error::from_raw_os_error(number);
+            crate::io_error(operation, "share".as_ref(), 0, source).to_string()
+        };
+        let lacks = format!("does not support {}", platform::SYNC_CALL);
+
+        for &number in platform::SYNC_UNSUPPORTED {
+            assert!(message("fsync", number).contains(&lacks));
+            assert!(message("sync directory", number).contains(&format!("{lacks} of a directory")));
+            assert!(!message("write", number).contains(&lacks));
+        }
+        assert!(!message("fsync", platform::MEDIA_ERROR).contains(&lacks));
     }
 }

@@ -36,14 +36,15 @@ const BTRFS: u64 = 0x9123_683e;
 /// without writing anything.
 const IGNORING_WRITE_BACK: [u64; 2] = [0x2fc1_2fc1, 0x794c_7630];
 
+/// Returns whether [`write_back`] has an effect on the file system of `file`.
+pub(crate) fn has_write_back(file: &File) -> bool {
+    let magic = rustix::fs::fstatfs(file).ok().and_then(|facts| u64::try_from(facts.f_type).ok());
+    magic.is_some_and(|magic| !IGNORING_WRITE_BACK.contains(&magic))
+}
+
 /// Starts the write-back of `range`, and waits for that of the bytes before it. Fails with `NOSYS`
 /// if the system cannot do that.
 pub(crate) fn write_back(file: &File, range: Range<u64>) -> io::Result<()> {
-    let magic = rustix::fs::fstatfs(file)?.f_type;
-    if u64::try_from(magic).is_ok_and(|magic| IGNORING_WRITE_BACK.contains(&magic)) {
-        return Err(Errno::NOSYS.into());
-    }
-
     // Start the write-back of the new range before waiting for the earlier bytes, so that the
     // device stays busy during the wait.
     let wait = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WAIT_AFTER;

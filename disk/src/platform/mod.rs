@@ -120,6 +120,7 @@ macro_rules! forward {
 forward! {
     fn fallback_sync_method() -> SyncMethod;
     fn fdatasync(file: &File) -> io::Result<()>;
+    fn has_write_back(file: &File) -> bool;
     fn write_back(file: &File, range: Range<u64>) -> io::Result<()>;
     fn fallocate(file: &File, len: u64) -> io::Result<()>;
     fn bypass_page_cache(options: &mut OpenOptions);

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use memmap2::MmapMut;
 use rustix::fd::{AsFd, BorrowedFd};
 
-use super::{DirectAlignment, Location, Quota, Socket, fsync, socket_pair};
+use super::{DirectAlignment, Location, Quota, Socket, fsync, socket_pair, write_to_drive};
 use crate::SyncMethod;
 
 /// Returns the sync method for a disk on which no method can be tried.
@@ -34,9 +34,13 @@ pub(crate) fn fallocate(_: &File, _: u64) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Reports that the system cannot write a range back in the background. The caller then syncs.
-pub(crate) fn write_back(_: &File, _: Range<u64>) -> io::Result<()> {
-    Err(io::ErrorKind::Unsupported.into())
+pub(crate) fn has_write_back(_: &File) -> bool {
+    true
+}
+
+/// Writes the whole file and waits for it, because the system cannot do that in the background.
+pub(crate) fn write_back(file: &File, _: Range<u64>) -> io::Result<()> {
+    write_to_drive(file)
 }
 
 /// Does nothing, because no sync method of this backend uses direct I/O.

@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
 use super::{Identity, Limits};
-use crate::Volume;
+use crate::{Volume, blocking};
 
 pub(super) use std::os::unix::net::UnixStream as Socket;
 
@@ -43,6 +43,25 @@ pub(crate) const UNREADABLE: &[i32] = &[
 
 /// The error numbers of a file that another program holds.
 pub(crate) const HELD: &[i32] = &[];
+
+/// The error numbers with which a file system says that it has no such sync.
+pub(crate) const SYNC_UNSUPPORTED: &[i32] = &[
+    Errno::INVAL.raw_os_error(),
+    Errno::NOSYS.raw_os_error(),
+    Errno::NOTSUP.raw_os_error(),
+    Errno::NOTTY.raw_os_error(),
+    Errno::OPNOTSUPP.raw_os_error(),
+];
+
+/// The name of the call that [`fsync`] makes.
+pub(crate) const SYNC_CALL: &str =
+    if cfg!(target_vendor = "apple") { "F_FULLFSYNC" } else { "fsync" };
+
+/// Writes the data of a file to the drive. On Apple systems, this leaves it in the drive's cache,
+/// whose flush would delay the syncs of all other files.
+pub(super) fn write_to_drive(file: &File) -> io::Result<()> {
+    Ok(rustix::fs::fsync(file)?)
+}
 
 /// Makes the data and the metadata of a file or directory durable.
 ///
@@ -143,13 +162,21 @@ fn identity_in(metadata: Metadata) -> Identity {
 
 /// Returns the size of the file system that holds `dir`.
 pub fn volume(dir: &Path) -> io::Result<Volume> {
-    let stats = rustix::fs::statvfs(dir)?;
-    let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+    blocking::assert_allowed("statfs");
+
+    // On Apple systems, `statvfs` cuts the numbers of blocks to 32 bits, and `statfs` does not.
+    #[cfg(target_vendor = "apple")]
+    let (block_len, stats) = rustix::fs::statfs(dir).map(|stats| (stats.f_bsize.into(), stats))?;
+    #[cfg(not(target_vendor = "apple"))]
+    let (block_len, stats) = rustix::fs::statvfs(dir).map(|stats| (stats.f_frsize, stats))?;
+
+    let bytes = |blocks: u64| blocks.saturating_mul(block_len);
     Ok(Volume { total: bytes(stats.f_blocks), available: bytes(stats.f_bavail) })
 }
 
 /// Returns the other limits on writing in `dir`. Reading a quota can wait for the disk.
 pub fn limits(dir: &Path) -> io::Result<Limits> {
+    blocking::assert_allowed("statfs");
     let stats = rustix::fs::statvfs(dir)?;
     let access = rustix::fs::access(dir, Access::WRITE_OK | Access::EXEC_OK);
 

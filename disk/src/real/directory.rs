@@ -40,12 +40,19 @@ fn sync_name(dir: &Path) -> Result<()> {
     sync(parent_of(dir))
 }
 
+/// Whether this process cannot have created an entry in a directory whose sync fails in this way. An
+/// example is the read-only root of a container, in which the store is a writable mount.
 fn is_unsyncable(kind: io::ErrorKind) -> bool {
-    matches!(kind, io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput)
+    use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
+    matches!(kind, PermissionDenied | InvalidInput | ReadOnlyFilesystem)
 }
 
 /// Durably creates `dir` and its missing parents, accessible only to their owner.
 pub(crate) fn create_all(dir: &Path) -> Result<()> {
+    create_all_with(dir, sync_name)
+}
+
+fn create_all_with(dir: &Path, sync_name: impl Fn(&Path) -> Result<()>) -> Result<()> {
     let mut missing: Vec<PathBuf> = Vec::new();
     let mut deepest = dir.to_path_buf();
     while !exists(&deepest)? {
@@ -110,6 +117,27 @@ mod tests {
         assert_eq!(parent_of(Path::new("a")), Path::new("."));
         assert_eq!(parent_of(Path::new("/a")), Path::new("/"));
         assert_eq!(parent_of(Path::new("/")), Path::new("/"));
+    }
+
+    #[test]
+    fn a_writable_mount_in_a_read_only_parent_can_be_used() {
+        let mount = tempfile::tempdir().unwrap();
+        let fail_for = |name: PathBuf, kind: io::ErrorKind| {
+            move |dir: &Path| {
+                if dir == name {
+                    Err(io_error("sync directory", dir, 0, kind.into()))
+                } else {
+                    Ok(())
+                }
+            }
+        };
+        let read_only = io::ErrorKind::ReadOnlyFilesystem;
+        let new = mount.path().join("new");
+
+        create_all_with(mount.path(), fail_for(mount.path().into(), read_only)).unwrap();
+        create_all_with(mount.path(), fail_for(mount.path().into(), io::ErrorKind::Other))
+            .unwrap_err();
+        create_all_with(&new, fail_for(new.clone(), read_only)).unwrap_err();
     }
 
     /// Regression: the search for an existing parent never ended, and used up the memory.

@@ -30,6 +30,7 @@ mod lock_file;
 mod orphaned_writes;
 mod path_check;
 pub mod probe;
+mod recent_volume;
 mod root;
 pub(crate) mod sync_method;
 pub(crate) mod transfer;
@@ -43,6 +44,7 @@ use self::file::{Access, RealFile};
 use self::immutable::ImmutableFile;
 use self::immutable::descriptors::{descriptor_share, with_descriptor};
 use self::probe::measure::SECTOR;
+use self::recent_volume::RecentVolume;
 use self::root::Root;
 use crate::blocking;
 use crate::platform::{self, Identity, when_released};
@@ -76,6 +78,7 @@ pub struct RealDisk {
     io_budget: Arc<IoBudget>,
     /// See [`Disk::reopenings`].
     reopenings: Arc<AtomicU64>,
+    recent_volume: Arc<RecentVolume>,
 }
 
 impl RealDisk {
@@ -115,6 +118,7 @@ impl RealDisk {
             is_probed: wanted.is_none(),
             io_budget: IoBudget::of_device(dir),
             reopenings: Arc::default(),
+            recent_volume: Arc::default(),
         })
     }
 
@@ -228,10 +232,19 @@ impl Disk for RealDisk {
     }
 
     fn volume(&self, dir: &Path) -> Option<Volume> {
-        let volume = platform::volume(&self.root.resolve(dir).ok()?).ok()?;
+        let root = Arc::clone(&self.root);
+        let path = dir.to_path_buf();
+        let ask = move || {
+            let volume = platform::volume(&root.resolve(&path).ok()?).ok()?;
+            // Some network and FUSE file systems report a size of zero.
+            (volume.total > 0).then_some(volume)
+        };
 
-        // Some network and FUSE file systems report a size of zero.
-        (volume.total > 0).then_some(volume)
+        if blocking::is_allowed() {
+            self.recent_volume.measure(dir, ask)
+        } else {
+            self.recent_volume.get(dir, ask)
+        }
     }
 
     fn mount_of(&self, dir: &Path) -> Option<Mount> {

@@ -65,6 +65,7 @@ impl Server {
             backups: backups.clone(),
             overload: overload.clone(),
             mount: disk::mount_of(&core.config().dir),
+            volume: disk::VolumeGauge::new(&core.config().dir),
             alerts: Default::default(),
             observed: Default::default(),
         });

@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use strandline_disk::Mount;
 use strandline_node::platform::clock::Instant;
+use strandline_node::platform::disk::VolumeGauge;
 use strandline_node::{GroupId, Index, NodeId};
 
 use super::history::History;
@@ -47,6 +48,7 @@ pub struct Monitor {
     pub(crate) overload: Arc<Overload>,
     /// The mount that holds the node's directory.
     pub(crate) mount: Option<Mount>,
+    pub(crate) volume: VolumeGauge,
     /// The counters of the alert channels.
     pub(crate) alerts: AlertCounters,
     pub(crate) observed: Mutex<Observed>,

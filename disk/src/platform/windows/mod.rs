@@ -31,9 +31,10 @@ use std::time::{Duration, Instant};
 use windows_sys::Win32::Foundation::{
     ERROR_ACCESS_DENIED, ERROR_CRC, ERROR_DATA_CHECKSUM_ERROR, ERROR_DELETE_PENDING,
     ERROR_DEVICE_HARDWARE_ERROR, ERROR_DIR_NOT_EMPTY, ERROR_DISK_CORRUPT, ERROR_DISK_FULL,
-    ERROR_FILE_CORRUPT, ERROR_HANDLE_EOF, ERROR_IO_DEVICE, ERROR_IO_PENDING, ERROR_READ_FAULT,
-    ERROR_SECTOR_NOT_FOUND, ERROR_SHARING_VIOLATION, ERROR_TOO_MANY_OPEN_FILES, GENERIC_READ,
-    GENERIC_WRITE, INVALID_HANDLE_VALUE, TRUE,
+    ERROR_FILE_CORRUPT, ERROR_HANDLE_EOF, ERROR_INVALID_FUNCTION, ERROR_IO_DEVICE,
+    ERROR_IO_PENDING, ERROR_NOT_SUPPORTED, ERROR_READ_FAULT, ERROR_SECTOR_NOT_FOUND,
+    ERROR_SHARING_VIOLATION, ERROR_TOO_MANY_OPEN_FILES, GENERIC_READ, GENERIC_WRITE,
+    INVALID_HANDLE_VALUE, TRUE,
 };
 use windows_sys::Win32::Storage::FileSystem::{
     BY_HANDLE_FILE_INFORMATION, CREATE_NEW, CreateDirectoryW, CreateFileW, FILE_ADD_SUBDIRECTORY,
@@ -75,6 +76,13 @@ pub(crate) const UNREADABLE: &[i32] = &[
 pub(crate) const HELD: &[i32] =
     &[ERROR_SHARING_VIOLATION.cast_signed(), ERROR_DELETE_PENDING.cast_signed()];
 
+/// The error numbers with which a file system says that it has no such sync.
+pub(crate) const SYNC_UNSUPPORTED: &[i32] =
+    &[ERROR_INVALID_FUNCTION.cast_signed(), ERROR_NOT_SUPPORTED.cast_signed()];
+
+/// The name of the call that [`fsync`] makes.
+pub(crate) const SYNC_CALL: &str = "FlushFileBuffers";
+
 /// How long to retry after an error that can only mean that another program holds the file.
 const HELD_WAIT: Duration = Duration::from_secs(10);
 /// How long to retry after an error that can also be permanent, such as a missing permission.
@@ -115,6 +123,11 @@ fn wide(path: &Path) -> io::Result<Vec<u16>> {
 /// Calls `FlushFileBuffers`, which also flushes the cache of the drive.
 pub(crate) fn fsync(file: &File) -> io::Result<()> {
     file.sync_all()
+}
+
+/// Writes the data of a file to the drive.
+pub(super) fn write_to_drive(file: &File) -> io::Result<()> {
+    fsync(file)
 }
 
 /// Calls `operation`, and repeats it for up to 10 seconds while another program holds the file.

@@ -73,11 +73,11 @@ pub(super) fn start(
     slot_bytes: impl Fn(GroupId) -> Vec<(u16, u64)> + Send + Sync + 'static,
 ) {
     let weak = node.downgrade();
-    let dir = node.dir().to_owned();
+    let volume = disk::VolumeGauge::new(node.dir());
     node.serve(service::STATISTICS, move |_, _| {
         let groups = Node::upgrade(&weak).map(|node| node.groups()).unwrap_or_default();
         let groups = groups.values().filter_map(|group| report(group, &slot_bytes)).collect();
-        let disk_bytes = disk::volume(&dir).map(|volume| volume.total);
+        let disk_bytes = volume.read().map(|volume| volume.total);
         let silent_disks = Node::upgrade(&weak).map(|node| silent_disks(&node)).unwrap_or_default();
         let encoded =
             postcard::to_vec(&Statistics { zone: zone.clone(), disk_bytes, silent_disks, groups });

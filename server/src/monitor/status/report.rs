@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use strandline_engine::Stats;
-use strandline_node::platform::{disk, thread};
+use strandline_node::platform::thread;
 use strandline_node::{Node, NodeId, PeerStatus, Status, TICK};
 use strandline_redis::moves::Progress;
 use strandline_replication::{Participation, RecoveryStatus};
@@ -259,7 +259,7 @@ pub struct Member {
 }
 
 impl NodeReport {
-    /// Describes this node. Its only I/O is to read `/proc` and `/sys`, and to ask for free space.
+    /// Describes this node. Its only I/O is to read `/proc` and `/sys`.
     pub fn of(monitor: &Monitor) -> NodeReport {
         let targets = ports::targets(&monitor.core);
         let observed = monitor.observed();
@@ -308,8 +308,7 @@ impl NodeReport {
         report.clients = monitor.core.clients.count();
         report.memory_bytes = crate::core::stats::figures::resident_bytes();
         report.slow_commands = monitor.core.stats.slow_commands.load(Ordering::Relaxed);
-        let dir = monitor.core.config().dir.clone();
-        if let Some(volume) = disk::volume(&dir) {
+        if let Some(volume) = monitor.volume.read() {
             report.disk_bytes = volume.total;
             report.disk_free_bytes = volume.available;
         }

@@ -8,7 +8,7 @@ mod reads;
 
 use std::fs::File;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use reads::spawn_read;
@@ -98,6 +98,33 @@ pub fn volume(dir: &Path) -> Option<Volume> {
     }
 
     platform::volume(dir).ok()
+}
+
+/// Tells the size of a directory's file system to threads that must not wait for it.
+#[derive(Debug)]
+pub struct VolumeGauge {
+    disk: Option<Arc<dyn Disk>>,
+    dir: PathBuf,
+}
+
+impl VolumeGauge {
+    /// Takes the first measurement, which may wait.
+    pub fn new(dir: &Path) -> Self {
+        let disk = installed().is_none().then(|| open_plain(dir).ok()).flatten();
+        if let Some(disk) = &disk {
+            disk.volume(dir);
+        }
+        Self { disk, dir: dir.into() }
+    }
+
+    /// Like [`volume`], but if the file system is slow, the result is an earlier one.
+    pub fn read(&self) -> Option<Volume> {
+        let _keeps_time = strandline_disk::blocking::forbid();
+        match &self.disk {
+            Some(disk) => disk.volume(&self.dir),
+            None => installed()?.disk().volume(&self.dir),
+        }
+    }
 }
 
 /// Returns the other limits on writing in `dir`, if they are known. A simulated disk has none.
