@@ -116,9 +116,9 @@ impl Stream {
         }
     }
 
-    /// Connects to the client port of another node.
+    /// Connects to the client port of another node. The caller limits the time.
     pub(crate) async fn connect(address: &str, tls: Option<Tls>) -> io::Result<Self> {
-        let stream = TcpStream::connect(address).await?;
+        let stream = TcpStream::connect(address, std::time::Duration::MAX).await?;
         stream.set_nodelay(true)?;
         let Some(tls) = tls else { return Ok(Stream::Tcp(stream)) };
 

@@ -27,7 +27,8 @@ fn within<T>(timeout: Duration, call: impl Future<Output = io::Result<T>>) -> io
 
 impl Socket {
     pub(crate) fn connect(address: SocketAddr, timeout: Duration) -> io::Result<Socket> {
-        Ok(Socket { stream: within(timeout, TcpStream::connect(&address.to_string()))?, timeout })
+        let stream = within(timeout, TcpStream::connect(&address.to_string(), Duration::MAX))?;
+        Ok(Socket { stream, timeout })
     }
 
     pub(crate) fn is_readable(&self) -> bool {

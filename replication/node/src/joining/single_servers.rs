@@ -16,7 +16,6 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use strandline_replication::cluster::joining::{Introduction, Replies, Trigger};
-use tokio::time::timeout;
 
 use crate::platform::net::TcpStream;
 use crate::platform::task::JoinSet;
@@ -49,8 +48,7 @@ impl SingleServers {
         let mut probes = JoinSet::new();
         for (peer, address) in self.addresses.clone().into_iter().filter(|one| is_silent(&one.0)) {
             probes.spawn(async move {
-                let connected = timeout(CONNECT_MAX, TcpStream::connect(&address)).await;
-                matches!(connected, Ok(Ok(_))).then_some(peer)
+                TcpStream::connect(&address, CONNECT_MAX).await.is_ok().then_some(peer)
             });
         }
         let running: BTreeSet<_> = probes.join_all().await.into_iter().flatten().collect();

@@ -10,6 +10,7 @@
 
 pub mod channel;
 pub mod clock;
+mod dial;
 pub mod disk;
 pub(crate) mod job;
 pub mod net;

@@ -14,7 +14,9 @@ use std::time::Duration;
 use socket2::{Domain, SockRef, Socket, Type};
 use strandline_disk::give_back_descriptors_after;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
+use tokio::time::timeout;
 
+use super::dial;
 use super::simulation::{Datagrams, Listener, Stream, installed};
 
 #[derive(Debug)]
@@ -33,6 +35,16 @@ pub fn is_local(ip: IpAddr) -> bool {
 /// A simulation has no names for its machines.
 fn parse(address: &str) -> io::Result<SocketAddr> {
     address.parse().map_err(io::Error::other)
+}
+
+/// Returns another handle for a socket, which child processes do not inherit.
+fn duplicate(socket: SockRef<'_>) -> io::Result<Socket> {
+    let duplicate = socket.try_clone()?;
+    // Windows ignores the flag for this when it duplicates a socket. A child would then keep the
+    // port after the node has closed.
+    #[cfg(windows)]
+    duplicate.set_no_inherit(true)?;
+    Ok(duplicate)
 }
 
 /// Binds `HOST:PORT`, and waits for about two seconds if it is in use.
@@ -94,7 +106,7 @@ impl Port {
     /// Returns another handle, which keeps the port bound.
     pub fn try_clone(&self) -> io::Result<Port> {
         Ok(Port(match &self.0 {
-            Real(listener) => Real(listener.try_clone()?),
+            Real(listener) => Real(duplicate(listener.into())?.into()),
             Simulated(listener) => Simulated(listener.clone()),
         }))
     }
@@ -181,15 +193,16 @@ fn try_write(stream: &dyn Stream, bytes: &[u8]) -> io::Result<usize> {
 pub struct TcpStream(Kind<tokio::net::TcpStream, Box<dyn Stream>>);
 
 impl TcpStream {
-    /// Connects to `HOST:PORT`.
-    pub async fn connect(address: &str) -> io::Result<TcpStream> {
+    /// Connects to `HOST:PORT`, or fails with [`ErrorKind::TimedOut`] after `within`. The lookup of
+    /// a name has a longer limit of its own.
+    pub async fn connect(address: &str, within: Duration) -> io::Result<TcpStream> {
         Ok(TcpStream(match installed() {
             None => Real(
-                tokio::net::TcpStream::connect(address)
-                    .await
-                    .inspect_err(give_back_descriptors_after)?,
+                dial::connect(address, within).await.inspect_err(give_back_descriptors_after)?,
             ),
-            Some(simulation) => Simulated(simulation.connect(parse(address)?).await?),
+            Some(simulation) => {
+                Simulated(timeout(within, simulation.connect(parse(address)?)).await??)
+            }
         }))
     }
 
@@ -244,8 +257,7 @@ impl TcpStream {
     /// Moves the connection to the caller's runtime, for an owner that cannot give it up.
     pub fn move_to_this_thread(&mut self) -> io::Result<()> {
         if let Real(stream) = &mut self.0 {
-            let duplicate = SockRef::from(&*stream).try_clone()?;
-            *stream = tokio::net::TcpStream::from_std(duplicate.into())?;
+            *stream = tokio::net::TcpStream::from_std(duplicate((&*stream).into())?.into())?;
         }
         Ok(())
     }
@@ -379,7 +391,9 @@ impl UdpSocket {
     /// Returns a handle that receives on the caller's runtime.
     pub(crate) fn receiver(&self) -> io::Result<UdpReceiver> {
         Ok(UdpReceiver(match &self.0 {
-            Real(socket) => Real(tokio::net::UdpSocket::from_std(socket.try_clone()?)?),
+            Real(socket) => {
+                Real(tokio::net::UdpSocket::from_std(duplicate(socket.into())?.into())?)
+            }
             Simulated(socket) => Simulated(socket.clone()),
         }))
     }
@@ -424,6 +438,24 @@ mod tests {
         });
         Port::bind(&address).unwrap();
         child.join().unwrap();
+    }
+
+    #[test]
+    fn a_running_child_does_not_keep_a_closed_port() {
+        use std::process::{Command, Stdio};
+
+        let port = Port::bind("127.0.0.1:0").unwrap();
+        let address = port.local_addr().unwrap().to_string();
+        let handles = [port.try_clone().unwrap(), port];
+
+        // Both programs run until their input ends.
+        let mut command = Command::new(if cfg!(windows) { "cmd" } else { "cat" });
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+        drop(handles);
+        let bound = Port::bind(&address);
+        child.kill().unwrap();
+        child.wait().unwrap();
+        bound.unwrap();
     }
 
     #[test]

@@ -5,13 +5,13 @@
 //! without the ids of a cluster and a recipient. It proves only that both ends have the same
 //! cluster name and credential, so nodes can use it before they have ids.
 
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_replication::group::{NodeId, NodeInfo};
-use tokio::time::timeout;
 
 use super::link::{Error, Identity, Link, io_error};
 use super::{Security, Stripe};
@@ -42,8 +42,10 @@ pub trait Greeter: Send + Sync {
 /// Connects to a peer address, and returns the stream with the address to which it was resolved.
 pub(super) async fn connect(address: &str) -> Result<(TcpStream, SocketAddr), Error> {
     let operation = Error::CONNECT;
-    let stream = timeout(CONNECT_MAX, TcpStream::connect(address)).await;
-    let stream = stream.map_err(|_| Error::Timeout { operation })?.map_err(io_error(operation))?;
+    let stream = match TcpStream::connect(address, CONNECT_MAX).await {
+        Err(error) if error.kind() == ErrorKind::TimedOut => Err(Error::Timeout { operation }),
+        connected => connected.map_err(io_error(operation)),
+    }?;
 
     // Without this option, large values on slow links can still delay heartbeats.
     let _ = stream.limit_unsent(UNSENT_LEN_MAX);

@@ -31,7 +31,10 @@ fn hello(from: u64, role: Role, nonce: [u8; NONCE_LEN]) -> Hello {
 async fn pair() -> (TcpStream, TcpStream) {
     let listener = Port::bind("127.0.0.1:0").unwrap().attach().unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let (dialled, accepted) = tokio::join!(TcpStream::connect(&address), listener.accept());
+    let (dialled, accepted) = tokio::join!(
+        TcpStream::connect(&address, std::time::Duration::from_secs(60)),
+        listener.accept()
+    );
     (dialled.unwrap(), accepted.unwrap().0)
 }
 
