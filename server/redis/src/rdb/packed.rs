@@ -13,6 +13,11 @@
 //! | `0xf0`           | a string with a length of 4 bytes           |
 //! | `0xf1` to `0xf4` | a signed integer of 2, 3, 4 or 8 bytes      |
 //!
+//! The size has seven bits in each byte. Before Redis 8.8 and Valkey 9.1, a size whose bits are all
+//! set, such as 16,383, is *padded* with a leading zero byte. Each of those servers aborts when it
+//! reads the form of the others. No element of such a size suits both, and a stream has no encoding
+//! without listpacks.
+//!
 //! A ziplist is a header of 10 bytes, the elements and the byte `0xff`. Each element starts with
 //! the size of the previous one, in 1 byte or as `0xfe` and 4 bytes. Then follows:
 //!
@@ -35,9 +40,14 @@ const END: u8 = 0xff;
 /// Announces a length of 4 bytes in a ziplist or zipmap.
 const LONG: u8 = 0xfe;
 
-/// Returns the number of bytes in which an element stores its size.
+/// Returns the number of bytes in which an element stores its size, without padding.
 fn trailer_len(element_len: usize) -> usize {
-    1 + [128, 16_383, 2_097_151, 268_435_455].partition_point(|limit| element_len >= *limit)
+    element_len.max(1).ilog2() as usize / 7 + 1
+}
+
+/// Returns whether older servers pad the size of such an element.
+fn has_two_forms(element_len: usize) -> bool {
+    matches!(element_len, 16_383 | 2_097_151 | 268_435_455)
 }
 
 /// The unread elements of a listpack or ziplist.
@@ -99,7 +109,10 @@ fn listpack_element<'a>(input: &mut Input<'a>) -> Result<Cow<'a, [u8]>> {
         byte @ 0xf1..=0xf4 => decimal(input.signed([2, 3, 4, 8][usize::from(byte - 0xf1)])?),
         _ => return Err(MALFORMED),
     };
-    input.bytes(trailer_len(before - input.len()) as u64)?;
+
+    let len = before - input.len();
+    let is_padded = has_two_forms(len) && input.rest().first() == Some(&0);
+    input.bytes(trailer_len(len) as u64 + u64::from(is_padded))?;
     Ok(element)
 }
 
@@ -146,13 +159,24 @@ fn short_or_long(input: &mut Input<'_>) -> Result<u64> {
 }
 
 /// Builds a listpack.
-#[derive(Default)]
 pub(crate) struct Builder {
     elements: Vec<u8>,
     count: usize,
+    pads: bool,
+    needs_new_server: bool,
 }
 
 impl Builder {
+    /// Starts a listpack, with or without the padding of older servers.
+    pub(crate) fn new(pads: bool) -> Self {
+        Self { elements: Vec::new(), count: 0, pads, needs_new_server: false }
+    }
+
+    /// Returns whether an element lacks the padding that older servers expect.
+    pub(crate) fn needs_new_server(&self) -> bool {
+        self.needs_new_server
+    }
+
     pub(crate) fn integer(&mut self, number: i64) {
         match number {
             0..0x80 => self.push(&[number as u8], &[]),
@@ -174,7 +198,10 @@ impl Builder {
         self.elements.extend_from_slice(data);
         // The size has seven bits in each byte, and the high bit is set in all but the first.
         let len = header.len() + data.len();
-        let digits = (0..trailer_len(len)).rev().map(|digit| (len >> (7 * digit)) as u8 & 0x7f);
+        let padding = usize::from(has_two_forms(len) && self.pads);
+        self.needs_new_server |= has_two_forms(len) && !self.pads;
+        let digits =
+            (0..trailer_len(len) + padding).rev().map(|digit| (len >> (7 * digit)) as u8 & 0x7f);
         self.elements.extend(digits.enumerate().map(|(at, bits)| bits | u8::from(at > 0) << 7));
         self.count += 1;
     }
@@ -184,5 +211,34 @@ impl Builder {
         // The largest count means that the count is unknown.
         let count = u16::try_from(self.count).unwrap_or(u16::MAX);
         [&size.to_le_bytes()[..], &count.to_le_bytes(), &self.elements, &[END]].concat()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_forms_of_a_size_are_written_and_read() {
+        for (len, padded, plain) in [
+            (16_382, &b"\x7f\xfe"[..], &b"\x7f\xfe"[..]),
+            (16_383, b"\x00\xff\xff", b"\x7f\xff"),
+            (16_384, b"\x01\x80\x80", b"\x01\x80\x80"),
+            (2_097_151, b"\x00\xff\xff\xff", b"\x7f\xff\xff"),
+        ] {
+            let string = vec![b'a'; len - 5];
+            for (pads, trailer) in [(true, padded), (false, plain)] {
+                let mut builder = Builder::new(pads);
+                builder.string(&string);
+                builder.integer(0);
+                assert_eq!(builder.needs_new_server(), trailer != padded);
+
+                let bytes = builder.finish();
+                assert_eq!(bytes[HEADER_LEN + len..], [trailer, &[0, 1, END]].concat());
+                let mut packed = Packed::listpack(&bytes).unwrap();
+                assert!(packed.string().unwrap() == string);
+                assert!(packed.integer().unwrap() == 0 && packed.is_empty());
+            }
+        }
     }
 }

@@ -94,3 +94,17 @@ fn a_mutated_payload_is_restored_whole_or_changes_nothing() {
         }
     }
 }
+
+#[test]
+fn a_stream_that_would_abort_an_older_server_gets_a_version_that_it_refuses() {
+    for (len, version) in [(16_377, 10), (16_378, 14)] {
+        let mut fixture = Fixture::default();
+        fixture.call(&["xadd", "stream", "1-1", "field", &"a".repeat(len)]);
+        let reply = fixture.call(&["dump", "stream"]);
+        assert_eq!(reply[reply.len() - 12], version);
+
+        let body = dump(&mut fixture, "stream");
+        assert_eq!(restore(&mut fixture, "0", &body), "+OK");
+        assert!(dump(&mut fixture, "target") == body);
+    }
+}

@@ -8,6 +8,11 @@
 //!
 //! `DUMP` writes the plain, uncompressed encoding of each type. Only a hash with expiring fields
 //! needs Redis 7.4. Streams have the format that `rdb::stream` describes.
+//!
+//! A stream with a string of 16,378 or 2,097,146 bytes has no encoding that all servers read, as
+//! `rdb::packed` explains. Its payload is that of Redis 8.8, which the others refuse by its version
+//! instead of aborting. An export has announced its version before it finds such a stream, so it
+//! keeps to that version.
 
 mod restore;
 
@@ -34,6 +39,8 @@ pub(crate) const COMMANDS: &[Command] = commands! {
 
 /// The version of the payloads that are written, which is that of Redis 7.0.
 const VERSION: u16 = 10;
+/// The version of Redis 8.8, whose listpacks have no padding.
+const UNPADDED_VERSION: u16 = 14;
 
 /// An encoder hands over its bytes when it has about this many.
 const PIECE_LEN: usize = 1 << 20;
@@ -57,7 +64,7 @@ fn dump(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Resul
     let encode = |store: &dyn Store, spill: Spill<'_, Failure>| -> Result<(Vec<u8>, u16)> {
         let spill: Spill<'_, Failure> =
             &mut |out| if out.len() < PIECE_LEN { Ok(()) } else { spill(out) };
-        let mut encoder = Encoder { store, out: Vec::new(), version: VERSION, spill };
+        let mut encoder = Encoder { store, out: Vec::new(), version: VERSION, pads: false, spill };
         match &hash {
             Some(hash) => encoder.hash(hash)?,
             None => encoder.value(&head, now_ms)?,
@@ -117,7 +124,8 @@ pub(crate) fn export<E: From<Failure>>(
 ) -> Result<(Vec<u8>, u16), E> {
     let store = Unmetered(&Standalone::new(view));
     let spill: Spill<'_, E> = &mut |out| if out.len() < PIECE_LEN { Ok(()) } else { spill(out) };
-    let mut encoder = Encoder { store: &store, out: Vec::new(), version: VERSION, spill };
+    let mut encoder =
+        Encoder { store: &store, out: Vec::new(), version: VERSION, pads: true, spill };
     encoder.value(head, now_ms)?;
     Ok((encoder.out, encoder.version))
 }
@@ -147,6 +155,8 @@ struct Encoder<'a, E> {
     /// The bytes that `spill` has not taken.
     out: Vec<u8>,
     version: u16,
+    /// Whether listpacks are padded.
+    pads: bool,
     spill: Spill<'a, E>,
 }
 
@@ -237,7 +247,9 @@ impl<E: From<Failure>> Encoder<'_, E> {
         self.begin(STREAM_2, block_count);
         for _ in 0..block_count {
             let block: Vec<_> = entries.by_ref().take(BLOCK_LEN as usize).collect::<Result<_>>()?;
-            encode_block(&block, &mut self.out);
+            if encode_block(&block, self.pads, &mut self.out) {
+                self.version = UNPADDED_VERSION;
+            }
             self.spill()?;
         }
 
@@ -290,10 +302,11 @@ fn push_id(out: &mut Vec<u8>, id: StreamId) {
     push_len(out, id.seq);
 }
 
-fn encode_block(entries: &[StreamEntry], out: &mut Vec<u8>) {
-    let Some(first) = entries.first() else { return };
+/// Returns whether the block needs [`UNPADDED_VERSION`].
+fn encode_block(entries: &[StreamEntry], pads: bool, out: &mut Vec<u8>) -> bool {
+    let Some(first) = entries.first() else { return false };
     let fields = || first.strings().step_by(2);
-    let mut block = Builder::default();
+    let mut block = Builder::new(pads);
     for number in [entries.len(), 0, fields().count()] {
         block.integer(number as i64);
     }
@@ -321,6 +334,9 @@ fn encode_block(entries: &[StreamEntry], out: &mut Vec<u8>) {
             block.integer(2 * count + 4);
         }
     }
+
+    let needs_new_server = block.needs_new_server();
     push_string(out, &first.id.key(&[]));
     push_string(out, &block.finish());
+    needs_new_server
 }
