@@ -13,6 +13,7 @@ pub mod report;
 use std::path::{Path, PathBuf};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+pub use strandline_disk::text::quoted;
 use strandline_disk::{STORE_ADMIN, admin_program};
 use tempfile::TempDir;
 
@@ -79,21 +80,6 @@ pub fn program() -> Result<PathBuf> {
     if path.exists() { Ok(path) } else { Ok(PathBuf::from("/proc/self/exe")) }
 }
 
-/// Returns `path` as a single shell word, for a command that is suggested to the user.
-pub fn quoted(path: &Path) -> String {
-    let text = path.to_string_lossy();
-    // The shells of Windows take a backslash literally, and a path there has no double quotes.
-    if cfg!(windows) {
-        let is_plain = text.chars().all(|one| one.is_alphanumeric() || r"\/:._-".contains(one));
-        // But backslashes before the closing quote must be doubled, or they would escape it.
-        let end = &text[text.trim_end_matches('\\').len()..];
-        return if is_plain { text.to_string() } else { format!("\"{text}{end}\"") };
-    }
-
-    // Only a zero byte cannot be quoted, and no argument of a program contains one.
-    shlex::try_quote(&text).unwrap_or_default().into_owned()
-}
-
 /// Returns the command with which the user of this program can verify the store in `dir`. Without
 /// the server, that user has a clone of the repository, and need not have installed anything.
 pub fn verify_command(dir: &Path, may_be_replicated: bool) -> String {
@@ -120,12 +106,6 @@ mod tests {
     fn a_tool_without_the_server_suggests_store_admin() {
         let command = "cargo run --release -p store-admin --features replicated -- verify 'a b'";
         assert_eq!(verify_command(Path::new("a b"), true).replace('"', "'"), command);
-    }
-
-    #[test]
-    #[cfg(windows)]
-    fn a_final_backslash_does_not_escape_the_quote() {
-        assert_eq!(quoted(Path::new(r"C:\a b\")), r#""C:\a b\\""#);
     }
 
     #[test]

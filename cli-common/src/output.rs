@@ -5,12 +5,16 @@
 //! error, such as a full disk, ends the process with a failure, so that truncated output is not
 //! mistaken for a complete result.
 //!
+//! Names and keys come from users, so control characters other than line ends and tabs are escaped.
+//!
 //! A write to a full pipe waits for the reader. After a signal it waits only briefly and is then
 //! dropped, so that a reader which has stalled cannot keep the process alive.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Write};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use strandline_disk::text::escaped;
 
 use super::exit_codes::EXIT_CANNOT;
 
@@ -61,11 +65,21 @@ pub fn print_error(text: fmt::Arguments<'_>) {
 
 /// Writes as much of `text` as the output has room for.
 fn write_pieces(output: &mut impl Write, has_room: fn() -> bool, text: &str) -> io::Result<()> {
-    for piece in text.as_bytes().chunks(PIECE_LEN).take_while(|_| has_room()) {
+    for piece in printable(text).as_bytes().chunks(PIECE_LEN).take_while(|_| has_room()) {
         output.write_all(piece)?;
         output.flush()?;
     }
     Ok(())
+}
+
+fn printable(text: &str) -> String {
+    let mut printable = String::with_capacity(text.len());
+    for piece in text.split_inclusive(['\n', '\t']) {
+        let content = piece.strip_suffix("\r\n").unwrap_or(piece.trim_end_matches(['\n', '\t']));
+        printable += &escaped(content);
+        printable += &piece[content.len()..];
+    }
+    printable
 }
 
 /// Waits until a write would not block. Returns false if the process has been interrupted, and has
@@ -97,4 +111,16 @@ fn has_room(output: &impl std::os::fd::AsFd) -> bool {
 #[cfg(not(unix))]
 fn has_room<T>(_: &T) -> bool {
     true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_cannot_control_the_terminal() {
+        let mut output = Vec::new();
+        write_pieces(&mut output, || true, "é\x1b[2J\ta\rb\r\n\n").unwrap();
+        assert_eq!(output, "é\\x1b[2J\ta\\rb\r\n\n".as_bytes());
+    }
 }

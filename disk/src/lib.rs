@@ -80,6 +80,8 @@ pub mod reserve;
 pub mod simulated;
 #[doc(hidden)]
 pub mod sync;
+#[doc(hidden)]
+pub mod text;
 mod windows_names;
 
 pub use atomic_file::{remove_durably, rename_durably, replace_file};
@@ -174,7 +176,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn slow_operations(&self) -> u64 {
         self.io_budget().map_or(0, |budget| budget.slow_operations())
     }
-    /// Returns the size of the file system that holds `dir`, or `None` if it is unknown.
+    /// Returns the size of the file system that holds `dir`, or `None` if it is unknown. A thread
+    /// that must not wait for the disk may get the result of an earlier measurement.
     fn volume(&self, _dir: &Path) -> Option<Volume> {
         None
     }

@@ -14,6 +14,7 @@ use std::path::PathBuf;
 
 use strandline_disk::SimulatedDisk;
 use strandline_disk::simulated::{self, PER_MILLE, Random, Survival};
+use strandline_disk::text::quoted;
 
 use super::TestDisk;
 use super::threads::Scope;
@@ -451,17 +452,9 @@ fn command() -> String {
     let thread = std::thread::current();
     let test = thread.name().filter(|name| *name != "main");
     if let (Some(test), Ok(package)) = (test, std::env::var("CARGO_PKG_NAME")) {
-        return format!("cargo test -p {package} -- --exact {}", quote(test));
+        return format!("cargo test -p {package} -- --exact {}", quoted(test));
     }
 
-    let words: Vec<_> = std::env::args_os().map(|word| quote(&word.to_string_lossy())).collect();
+    let words: Vec<_> = std::env::args_os().map(quoted).collect();
     words.join(" ")
-}
-
-fn quote(word: &str) -> String {
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "_-./:=,".contains(letter);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        return word.into();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }

@@ -114,7 +114,7 @@ fn child(subcommand: &str) -> Result<Command> {
 
 /// Says how to repeat this command in a build that has the feature `replicated`.
 fn without_replicas() -> String {
-    let words: Vec<_> = std::env::args_os().skip(1).map(|word| quoted(word.as_ref())).collect();
+    let words: Vec<_> = std::env::args_os().skip(1).map(quoted).collect();
     format!(
         "this build has no replicas; run: cargo run --release -p durability-bench --features \
          replicated -- {}",

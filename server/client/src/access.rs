@@ -71,7 +71,7 @@ impl Access {
         let is_password_inherited = *password == std::env::var(PASSWORD_VARIABLE).ok();
 
         let flags = [
-            user.as_ref().map(|user| format!(" --user {}", quoted(user.as_ref()))),
+            user.as_ref().map(|user| format!(" --user {}", quoted(user))),
             (!is_password_inherited).then(|| " --password PASSWORD".to_owned()),
             tls.then(|| " --tls".to_owned()),
             cacert.as_ref().map(|path| format!(" --cacert {}", quoted(path))),

@@ -1,20 +1,22 @@
 //! Parses configuration files in TOML or redis.conf syntax.
 //!
 //! The first line that is neither empty nor a comment decides the syntax. A TOML file is flat,
-//! without sections, and its names may use `_` in place of `-`. In redis.conf, a quoted value is
-//! unescaped as Redis does it.
+//! without sections, and its names may use `_` in place of `-`. A line of redis.conf is split and
+//! unescaped like an inline request, as in Redis.
 
 #![allow(clippy::disallowed_methods, reason = "it reads the files of the operator")]
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Read};
+use std::io;
 use std::ops::RangeInclusive;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use strandline_disk::text;
+use strandline_redis::resp::split_words;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::{ConfigError, Result, find};
+use super::{ConfigError, Result, Setting, find};
 
 /// One setting in a file.
 #[derive(Debug, PartialEq, Eq)]
@@ -25,22 +27,34 @@ pub(super) struct Assignment {
     pub(super) line: usize,
 }
 
-/// The size limit of a configuration or ACL file. Without it, a wrong path such as `/dev/zero`
-/// would use all memory.
-const FILE_LEN_MAX: u64 = 16 << 20;
-
-/// Reads a configuration or ACL file. Fails if it is not UTF-8 or exceeds [`FILE_LEN_MAX`] bytes.
+/// Reads a configuration or ACL file.
 pub(super) fn read_text(path: &Path) -> Result<String> {
-    let read = || {
-        let mut file = File::open(path)?.take(FILE_LEN_MAX + 1);
-        let text = io::read_to_string(&mut file)?;
-        if file.limit() == 0 {
-            let reason = format!("it is larger than {} MiB", FILE_LEN_MAX >> 20);
-            return Err(io::Error::new(ErrorKind::FileTooLarge, reason));
-        }
-        Ok(text)
-    };
-    read().map_err(|source| ConfigError::Unreadable { path: path.to_path_buf(), source })
+    File::open(path).and_then(text::read).map_err(|source| unreadable(path, source))
+}
+
+/// Returns the files that `include` names. As in Redis, a pattern need not match any file.
+pub(super) fn included(pattern: &str) -> Result<Vec<PathBuf>> {
+    let path = Path::new(pattern);
+    if !pattern.contains(['*', '?', '[']) || path.exists() {
+        return Ok(vec![path.into()]);
+    }
+
+    // This skips hidden files, such as the swap files of editors.
+    let options =
+        glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
+    let paths = glob::glob_with(pattern, options).map_err(io::Error::other);
+    let paths = paths.and_then(|paths| paths.map(|path| path.map_err(io::Error::other)).collect());
+    paths.map_err(|source| unreadable(path, source))
+}
+
+fn unreadable(path: &Path, source: io::Error) -> ConfigError {
+    ConfigError::Unreadable { path: path.into(), source }
+}
+
+/// Returns the lines that are neither empty nor comments, with their numbers.
+pub(super) fn directives(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let lines = (1..).zip(text.lines().map(str::trim_ascii));
+    lines.filter(|(_, content)| !content.is_empty() && !content.starts_with('#'))
 }
 
 /// Returns the settings and the syntax errors in `text`, in order. TOML ends at its first error.
@@ -55,11 +69,9 @@ pub(super) fn parse(path: &Path, text: &str) -> Vec<Result<Assignment>> {
 }
 
 fn is_toml(text: &str) -> bool {
-    let mut lines = text.lines().map(str::trim);
-    let first = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
-    first.is_none_or(|line| {
+    directives(text).next().is_none_or(|(_, line)| {
         line.starts_with('[')
-            || line.split_once('=').is_some_and(|(name, _)| !name.trim().contains(' '))
+            || line.split_once('=').is_some_and(|(name, _)| !name.trim().contains([' ', '\t']))
     })
 }
 
@@ -77,7 +89,9 @@ fn parse_toml(path: &Path, text: &str) -> Result<Vec<Assignment>> {
     for (name, value) in table.get_ref() {
         let at = name.span().start;
         let text_of = |value: &Spanned<DeValue<'_>>| match value.get_ref() {
-            DeValue::String(text) => Ok(text.to_string()),
+            DeValue::String(string) => text::check(string)
+                .map(str::to_owned)
+                .map_err(|error| malformed(at, error.to_string())),
             DeValue::Integer(number) => Ok(number.to_string()),
             DeValue::Boolean(is_on) => Ok(if *is_on { "yes" } else { "no" }.to_owned()),
             DeValue::Float(number) => Ok(number.to_string()),
@@ -96,7 +110,11 @@ fn parse_toml(path: &Path, text: &str) -> Result<Vec<Assignment>> {
         let line = line_of(text, at);
         // TOML cannot repeat a key, so each item of these arrays is its own assignment.
         if !matches!(name.as_str(), "include" | "user" | "rename-command") {
-            values = vec![values.join(" ")];
+            let is_single = |setting: &Setting| *word_counts(setting.name).end() == 1;
+            if values.len() != 1 && find(&name).is_some_and(is_single) {
+                return Err(malformed(at, format!("{name} takes a single value, not an array")));
+            }
+            values = vec![values.join(if name == "join" { "," } else { " " })];
         }
         for value in values {
             assignments.push(Assignment { name: name.clone(), value, line });
@@ -112,10 +130,7 @@ const REPEATED: [&str; 2] = ["save", "client-output-buffer-limit"];
 
 fn parse_redis(path: &Path, text: &str) -> Vec<Result<Assignment>> {
     let mut assignments: Vec<Result<Assignment>> = Vec::new();
-    for (line, content) in (1..).zip(text.lines().map(str::trim)) {
-        if content.is_empty() || content.starts_with('#') {
-            continue;
-        }
+    for (line, content) in directives(text) {
         let parsed = parse_line(content, line).map_err(|reason| ConfigError::Malformed {
             path: path.to_path_buf(),
             line,
@@ -135,9 +150,13 @@ fn parse_redis(path: &Path, text: &str) -> Vec<Result<Assignment>> {
 }
 
 fn parse_line(content: &str, line: usize) -> std::result::Result<Assignment, String> {
-    let (name, value) = content.split_once(char::is_whitespace).unwrap_or((content, ""));
-    let name = name.to_ascii_lowercase();
-    let words = unquote(value).ok_or("unbalanced quotes or an invalid escape sequence")?;
+    let content = text::check(content).map_err(|error| error.to_string())?;
+    let words = split_words(content.as_bytes()).ok_or("unbalanced quotes")?;
+    let mut words = words
+        .into_iter()
+        .map(|word| String::from_utf8(word).map_err(|_| "the escaped bytes are not valid UTF-8"));
+    let name = words.next().transpose()?.unwrap_or_default().to_ascii_lowercase();
+    let words = words.collect::<std::result::Result<Vec<_>, _>>()?;
 
     // A comment after a value would otherwise become part of a path or a password. In the rules of
     // `user`, `#` starts a password hash.
@@ -145,7 +164,9 @@ fn parse_line(content: &str, line: usize) -> std::result::Result<Assignment, Str
         return Err("a comment must be on a line of its own".into());
     }
     // The words are split again later, which would turn the rest of a password into rules.
-    if name == "user" && words.iter().any(|word| word.contains(char::is_whitespace)) {
+    if name == "user"
+        && words.iter().any(|word| word.bytes().any(|byte| byte.is_ascii_whitespace()))
+    {
         return Err("a rule cannot contain a space; give such a password as its #hash".into());
     }
     // A setting that does not exist is reported as such.
@@ -181,45 +202,6 @@ fn word_counts(name: &str) -> RangeInclusive<usize> {
         | "user-rate-limits" => 1..=usize::MAX,
         _ => 1..=1,
     }
-}
-
-/// Splits a value into words and removes their quotes. Returns `None` if a quote is not closed.
-fn unquote(value: &str) -> Option<Vec<String>> {
-    let mut words = Vec::new();
-    let mut rest = value.chars().peekable();
-    while let Some(first) = rest.find(|character| !character.is_whitespace()) {
-        let mut word = String::new();
-        if first != '"' && first != '\'' {
-            word.push(first);
-            word.extend(rest.by_ref().take_while(|character| !character.is_whitespace()));
-        } else {
-            loop {
-                match rest.next()? {
-                    character if character == first => break,
-                    '\\' if first == '"' => word.push(unescape(&mut rest)?),
-                    '\\' => word.push(rest.next_if_eq(&'\'').unwrap_or('\\')),
-                    character => word.push(character),
-                }
-            }
-            if rest.next().is_some_and(|character| !character.is_whitespace()) {
-                return None;
-            }
-        }
-        words.push(word);
-    }
-    Some(words)
-}
-
-/// Reads the part of an escape sequence after the backslash. `\xHH` is limited to ASCII, because
-/// settings are text.
-fn unescape(rest: &mut impl Iterator<Item = char>) -> Option<char> {
-    Some(match rest.next()? {
-        'n' => '\n',
-        'r' => '\r',
-        't' => '\t',
-        'x' => char::from_u32(rest.next()?.to_digit(8)? * 16 + rest.next()?.to_digit(16)?)?,
-        character => character,
-    })
 }
 
 fn line_of(text: &str, offset: usize) -> usize {
@@ -290,9 +272,58 @@ mod tests {
     }
 
     #[test]
-    fn words_are_unquoted_as_in_redis() {
-        assert_eq!(unquote(r#""127.0.0.1"  '::1'"#).unwrap(), ["127.0.0.1", "::1"]);
-        assert_eq!(unquote(r#""\x41\t" 'a\b\'c'"#).unwrap(), ["A\t", "a\\b'c"]);
-        assert_eq!(unquote(r#""a"b"#), None);
+    fn a_line_of_redis_conf_is_split_and_unescaped_as_bytes() {
+        for (line, expected) in [
+            (r#"bind "127.0.0.1"  '::1'"#, Ok("127.0.0.1 ::1")),
+            (r#"dir "/cr\xc3\xa8me""#, Ok("/crème")),
+            (r#""dir" a"\b\xz""#, Ok("a\u{8}xz")),
+            (r"dir 'a\b\'c'", Ok(r"a\b'c")),
+            ("dir \u{a0}a\u{2003}b\u{a0}", Ok("\u{a0}a\u{2003}b\u{a0}")),
+            ("requirepass\tYQ==", Ok("YQ==")),
+            (r#"dir "a"b"#, Err("unbalanced quotes")),
+            (r#"dir "cr\xe8me""#, Err("not valid UTF-8")),
+        ] {
+            match (parse(Path::new("f"), line).remove(0), expected) {
+                (Ok(found), Ok(value)) => assert_eq!(found.value, value),
+                (Err(error), Err(cause)) => assert!(error.to_string().contains(cause), "{error}"),
+                (found, _) => panic!("{line}: {found:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_comment_may_be_in_another_encoding() {
+        for (bytes, is_valid) in [
+            (&b"# cr\xe8me\ndir a"[..], true),
+            (b"# cr\xe8me\ndir = 'a'", true),
+            (b"dir cr\xe8me", false),
+            (b"dir = 'cr\xe8me'", false),
+        ] {
+            let found = parse(Path::new("f"), &text::read(bytes).unwrap()).remove(0);
+            assert_eq!(found.is_ok(), is_valid, "{found:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_list_can_be_an_array_in_toml() {
+        let value = |text| parse(Path::new("f"), text).remove(0).map(|found| found.value);
+        assert_eq!(value("join = ['a:1', 'b:2']").unwrap(), "a:1,b:2");
+        assert_eq!(value("user-rate-limits = ['a=1', 'b=2']").unwrap(), "a=1 b=2");
+        for text in ["requirepass = []", "dir = ['a', 'b']"] {
+            assert!(value(text).unwrap_err().to_string().contains("a single value"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_pattern_includes_the_visible_files_in_order() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["b.conf", "a.conf", "._a.conf", "c.txt"] {
+            std::fs::write(dir.path().join(name), "").unwrap();
+        }
+        let included = |name| included(&format!("{}/{name}", dir.path().display())).unwrap();
+
+        assert_eq!(included("*.conf"), ["a.conf", "b.conf"].map(|name| dir.path().join(name)));
+        assert!(included("none/*.conf").is_empty());
+        assert_eq!(included("missing"), [dir.path().join("missing")]);
     }
 }

@@ -17,6 +17,7 @@ use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use strandline_disk::text::escaped;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::{Registry, fmt, reload};
@@ -107,12 +108,22 @@ fn level(config: &Config) -> LevelFilter {
 fn write(message: &[u8]) {
     // The thread that handles signals needs the lock, so it is not held during a write.
     let file = lock(&FILE).as_ref().map(|(_, file)| file.clone());
+    let message = as_one_line(message);
+    let message = message.as_bytes();
 
     // There is nowhere to report a failure, such as a full disk.
     let _ = match file {
         Some(mut file) => file.write_all(message),
         None => io::stderr().write_all(message),
     };
+}
+
+/// Keeps a name or a key in a message from forging another line, or from controlling a terminal.
+fn as_one_line(message: &[u8]) -> String {
+    match message.strip_suffix(b"\n") {
+        Some(line) => escaped(line).into_owned() + "\n",
+        None => escaped(message).into_owned(),
+    }
 }
 
 /// Passes messages to the thread that writes them.
@@ -174,6 +185,11 @@ impl Write for &Output {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_message_stays_on_one_line() {
+        assert_eq!(as_one_line(b"zone a\nERROR \x07\n"), "zone a\\nERROR \\x07\n");
+    }
 
     #[test]
     fn a_stalled_output_blocks_no_thread_and_keeps_the_oldest_messages() {

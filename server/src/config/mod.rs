@@ -16,7 +16,6 @@ mod output_limits;
 mod replicated;
 mod saved;
 mod settings;
-mod shell;
 mod target;
 #[cfg(test)]
 mod tests;
@@ -38,7 +37,6 @@ pub use deployment::Deployment;
 pub use output_limits::{OutputLimit, OutputLimits};
 pub(crate) use saved::{Edit, SavedSettings};
 pub use settings::{Effect, Owner, SECTIONS, Section, Setting, Values, settings};
-pub use shell::quoted;
 pub use target::Target;
 pub use typed::{
     AuthClients, DebugAccess, LogFormat, LogLevel, Notified, Permissions, Rates, Share,
@@ -378,7 +376,7 @@ impl Config {
             ("include", _) if self.include_depth == INCLUDE_DEPTH_MAX => {
                 return Err(invalid("includes are nested too deeply; is there a cycle?".into()));
             }
-            ("include", path) => return self.include(Path::new(path)),
+            ("include", path) => return self.include(path),
             ("listen", address) => {
                 let (host, port) = split_address(address).expect("the address is normalized");
                 self.set("port", &port.to_string(), origin.clone())?;
@@ -394,9 +392,10 @@ impl Config {
         Ok(())
     }
 
-    fn include(&mut self, path: &Path) -> Result<()> {
+    fn include(&mut self, pattern: &str) -> Result<()> {
+        let paths = file::included(pattern)?;
         self.include_depth += 1;
-        let result = self.read_file(path);
+        let result = ConfigError::collect(paths.iter().map(|path| self.read_file(path)));
         self.include_depth -= 1;
         result
     }

@@ -177,7 +177,7 @@ pub fn settings() -> impl Iterator<Item = &'static Setting> {
 table! {
     "Process":
     startup("include", Path, "",
-        "Reads another configuration file at this point. Can be repeated."),
+        "Reads other configuration files at this point, such as `conf.d/*.conf`. Can be repeated."),
     startup("daemonize", Switch, "no",
         "Runs in the background. The command returns once the server is ready.") => daemonize: bool,
     startup("pidfile", Path, "", "File that holds the process ID while the server runs.")

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use strandline_disk::text::check;
 use strandline_redis::acl::{self, RuleError, User};
 use strandline_redis::commands::table::{self, Rename};
 
-use super::file::read_text;
+use super::file::{directives, read_text};
 use super::{Config, ConfigError, Kind, Origin, Result, find};
 
 /// The users and names that the repeatable settings have added so far.
@@ -21,14 +22,14 @@ pub(super) struct Definitions {
 impl Definitions {
     /// Remembers the file if these rules from it contain a password.
     pub(super) fn note_password(&mut self, path: &Path, rules: &str) {
-        if rules.split_whitespace().any(|rule| rule.starts_with('>')) {
+        if rules.split_ascii_whitespace().any(|rule| rule.starts_with('>')) {
             self.password_files.insert(path.to_owned());
         }
     }
 
     /// Adds `NAME RULE ...`. An error is its description.
     pub(super) fn add_user(&mut self, text: &str) -> std::result::Result<(), String> {
-        let mut words = text.split_whitespace();
+        let mut words = text.split_ascii_whitespace();
         let name = words.next().unwrap_or_default();
         let user = parse_user(name, words).map_err(|error| error.to_string())?;
         match self.users.insert(name.to_owned(), user) {
@@ -39,7 +40,7 @@ impl Definitions {
 
     /// Adds the value of `rename-command`. An error is its description.
     pub(super) fn add_rename(&mut self, text: &str) -> std::result::Result<(), String> {
-        let (name, new_name) = match text.split_whitespace().collect::<Vec<_>>()[..] {
+        let (name, new_name) = match text.split_ascii_whitespace().collect::<Vec<_>>()[..] {
             // In a flag or in TOML, the quotes are still there.
             [name] | [name, "\"\"" | "''"] => (name, None),
             [name, new_name] => (name, Some(new_name.to_ascii_lowercase())),
@@ -93,11 +94,10 @@ impl Config {
         let Some(path) = &self.aclfile else { return Ok(definitions.users) };
 
         let text = read_text(path)?;
-        let lines = (1..).zip(text.lines().map(str::trim));
-        let lines = lines.filter(|(_, content)| !content.is_empty() && !content.starts_with('#'));
-        ConfigError::collect(lines.map(|(line, content)| {
-            let added = match content.split_once(char::is_whitespace) {
-                Some(("user", rest)) => definitions.add_user(rest),
+        ConfigError::collect(directives(&text).map(|(line, content)| {
+            let added = match check(content).map(|content| content.split_once([' ', '\t'])) {
+                Ok(Some(("user", rest))) => definitions.add_user(rest),
+                Err(error) => Err(error.to_string()),
                 _ => Err("a line must have the form: user NAME RULE ...".into()),
             };
             added.map_err(|reason| ConfigError::Malformed { path: path.into(), line, reason })

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_disk::text::escaped;
 use strandline_engine::{LevelStats, Stats, ThrottleCause};
 use strandline_node::NodeId;
 use strandline_node::platform::{clock, disk};
@@ -124,7 +125,8 @@ pub(crate) fn info_text(monitor: &Monitor, audience: Audience<'_>, args: Args<'_
     let sections = asked.map(|(title, _, write)| {
         let mut text = format!("# {title}\r\n");
         write(monitor, audience, &mut text).expect("writing to a string cannot fail");
-        text
+        // A value that may contain a whole line end must have been escaped by its section.
+        text.split("\r\n").map(escaped).collect::<Vec<_>>().join("\r\n")
     });
     sections.collect::<Vec<_>>().join("\r\n")
 }
@@ -163,7 +165,7 @@ fn server(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::Re
     write!(out, "hz:10\r\nconfigured_hz:10\r\nlru_clock:0\r\nexecutable:\r\nconfig_file:\r\n")?;
     let zone = core.config().zone.clone();
     if !zone.is_empty() {
-        write!(out, "availability_zone:{zone}\r\n")?;
+        write!(out, "availability_zone:{}\r\n", escaped(&zone))?;
     }
     write!(out, "io_threads_active:1\r\n")
 }
@@ -215,7 +217,7 @@ fn scrubbing(core: &Core, out: &mut String) -> std::fmt::Result {
     write!(out, "scrubbed_bytes:{bytes}\r\nscrub_passes:{passes}\r\n")?;
 
     // Clients split a value that contains commas into fields.
-    let as_value = |text: String| text.replace(['\r', '\n'], " ").replace(',', ";");
+    let as_value = |text: String| escaped(&text).replace(',', ";");
     let first = dbs().flat_map(|db| db.findings()).next();
     let first = first.map_or("none".into(), |error| as_value(error.to_string()));
     write!(out, "corruption:{first}\r\n")
@@ -228,7 +230,7 @@ fn backups(backups: &Backups, audience: Audience<'_>, out: &mut String) -> std::
     let crate::backup::state::Status { last_backup_ms, last_archive_ms, error, has_gap, .. } =
         status.unwrap_or_default();
     let result = if error.is_some() { "err" } else { "ok" };
-    let error = error.unwrap_or_default().replace(['\r', '\n'], " ");
+    let error = escaped(&error.unwrap_or_default()).into_owned();
     write!(out, "backup_archived_time:{}\r\n", last_archive_ms / 1000)?;
     write!(out, "backup_gap:{}\r\n", u8::from(has_gap))?;
     write!(out, "backup_last_error:{error}\r\n")?;
@@ -320,7 +322,7 @@ fn strandline(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> st
     let core = audience.core;
     let (mode, cause) = monitor.mode();
     let counters = &monitor.overload.counters;
-    write!(out, "service_mode:{}\r\nservice_mode_cause:{cause}\r\n", mode.name())?;
+    write!(out, "service_mode:{}\r\nservice_mode_cause:{}\r\n", mode.name(), escaped(&cause))?;
     for (name, counter) in
         [("delayed", &counters.delayed), ("limited", &counters.limited), ("shed", &counters.shed)]
     {
@@ -330,7 +332,7 @@ fn strandline(monitor: &Monitor, audience: Audience<'_>, out: &mut String) -> st
     let engine = store.engine().stats().0;
     let stores = core.stores();
     let stopped = stores.iter().find_map(|store| store.group().failure());
-    let stopped = stopped.unwrap_or_default().replace(['\r', '\n'], " ");
+    let stopped = escaped(&stopped.unwrap_or_default()).into_owned();
     let all: Vec<_> = stores.iter().map(|store| store.engine().stats()).collect();
     let stored_bytes: u64 = all.iter().map(|(engine, _)| engine.stored_bytes()).sum();
     let is_full = all.iter().any(|(_, wal)| wal.space == Space::Full);

@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_disk::text::escaped;
 use strandline_engine::Index;
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::{Args, Reply};
@@ -285,7 +286,7 @@ fn write_link(link: &LinkState, applied: Index, out: &mut String) -> std::fmt::R
             write_sync_fields(None, out)?;
             write!(out, "master_link_down_since_seconds:{}\r\n", since.elapsed().as_secs())?;
             write!(out, "master_link_refused:{}\r\n", u8::from(is_refused))?;
-            write!(out, "master_link_error:{}\r\n", reason.replace(['\r', '\n'], " "))
+            write!(out, "master_link_error:{}\r\n", escaped(reason))
         }
     }
 }

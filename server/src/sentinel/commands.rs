@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use strandline_disk::text::escaped;
 use strandline_node::NodeId;
 use strandline_redis::commands::object::help;
 use strandline_redis::error::CommandError;
@@ -144,7 +145,7 @@ pub(crate) fn info(audience: Audience<'_>, out: &mut String) -> std::fmt::Result
     for (number, master) in view.masters.iter().enumerate() {
         let status = if master.leader.is_some() { "ok" } else { "odown" };
         let address = master.leader.map_or("", |leader| &view.addresses[&leader]);
-        let name = &master.name;
+        let name = escaped(&master.name);
         let replicas = master.replicas().count();
         let nodes = view.map.nodes.len();
         write!(out, "master{number}:name={name},status={status},address={address},")?;

@@ -79,13 +79,13 @@ impl Baseline {
     /// Reads a baseline, and refuses it unless a run with `settings` can be compared with it.
     pub(super) fn read(path: &Path, settings: &Settings) -> Result<Baseline> {
         let refusal = |problem| Error::Usage { reason: format!("{} {problem}", path.display()) };
-        let file = std::fs::File::open(path).map_err(|error| {
-            refusal(format!("cannot be read ({error}); save a baseline with --json"))
-        })?;
-        let baseline: Baseline =
-            serde_json::from_reader(std::io::BufReader::new(file)).map_err(|error| {
-                refusal(format!("is not a baseline ({error}); save one with --json"))
+        let text =
+            std::fs::File::open(path).and_then(strandline_disk::text::read).map_err(|error| {
+                refusal(format!("cannot be read ({error}); save a baseline with --json"))
             })?;
+        let baseline: Baseline = serde_json::from_str(&text).map_err(|error| {
+            refusal(format!("is not a baseline ({error}); save one with --json"))
+        })?;
 
         if let Some(difference) = difference(baseline.settings.workload, settings.workload) {
             return Err(refusal(format!(

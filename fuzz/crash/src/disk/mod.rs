@@ -166,7 +166,7 @@ fn require_replication() -> Result<()> {
     if cfg!(feature = "replicated") {
         return Ok(());
     }
-    let words: Vec<_> = std::env::args_os().skip(1).map(|word| quoted(word.as_ref())).collect();
+    let words: Vec<_> = std::env::args_os().skip(1).map(quoted).collect();
     let reason = format!(
         "this build has no replicated store; run `cargo run --release -p crash-fuzzer --features \
          replicated -- {}`",

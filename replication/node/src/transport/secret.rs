@@ -106,18 +106,19 @@ impl Secret {
         let refused = |source| Error::Read { path: path.to_owned(), source };
         let file = open_private(path)?;
         let mut bytes = Vec::new();
-        // Read beyond the maximum to allow for white space and to detect a long secret.
-        let limit = u64::try_from(2 * SECRET_LEN_MAX).expect("a constant");
+        // Read beyond the maximum to allow for white space and UTF-16, and to detect a long secret.
+        let limit = u64::try_from(4 * SECRET_LEN_MAX).expect("a constant");
         file.take(limit).read_to_end(&mut bytes).map_err(refused)?;
         Secret::new(&bytes)
     }
 
-    /// Creates a secret from `bytes`, ignoring surrounding white space.
+    /// Creates a secret from `bytes`, ignoring surrounding white space and a byte order mark.
     ///
     /// # Errors
     ///
     /// Fails if it is too short or too long.
     pub fn new(bytes: &[u8]) -> Result<Secret, Error> {
+        let bytes = strandline_disk::text::without_mark(bytes);
         let bytes = bytes.trim_ascii();
         if !(SECRET_LEN_MIN..=SECRET_LEN_MAX).contains(&bytes.len()) {
             return Err(Error::Length { found: bytes.len() });
@@ -190,7 +191,9 @@ mod tests {
 
     #[test]
     fn a_secret_is_trimmed_and_long_enough() {
-        assert_eq!(Secret::new(b" 0123456789abcdef\r\n").unwrap().bytes, b"0123456789abcdef");
+        for saved in [" 0123456789abcdef\r\n", "\u{feff}0123456789abcdef"] {
+            assert_eq!(Secret::new(saved.as_bytes()).unwrap().bytes, b"0123456789abcdef");
+        }
         for wrong in [&b""[..], b"0123456789abcde   \n", &[b'x'; SECRET_LEN_MAX + 1]] {
             assert!(matches!(Secret::new(wrong), Err(Error::Length { .. })));
         }

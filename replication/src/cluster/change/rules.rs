@@ -196,7 +196,7 @@ pub(super) fn follow_home(map: &mut ClusterMap, name: &str, held: &Rules) -> Res
 }
 
 fn quoted(text: &[u8]) -> String {
-    format!("'{}'", text.escape_ascii())
+    format!("'{}'", strandline_disk::text::escaped(text))
 }
 
 #[cfg(test)]

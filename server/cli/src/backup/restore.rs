@@ -7,12 +7,12 @@ use clap::Args;
 use serde_json::json;
 use strandline_backup::format_time;
 use strandline_cli_common::error::Result;
+use strandline_cli_common::quoted;
 use strandline_cli_common::{outln, temp_dir};
 use strandline_node::backup::{Point, Restored};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::cluster::joining::Part;
 use strandline_server::backup::restore::{Kept, Outcome};
-use strandline_server::config::quoted;
 
 use super::{TargetArgs, refuse_nested, restore_store};
 

@@ -2,7 +2,7 @@
 //!
 //! A server does not know those flags. It puts the commands in its messages between backticks.
 
-use strandline_server::config::quoted;
+use strandline_cli_common::quoted;
 
 use super::{DEFAULT_NODE, Target};
 
@@ -13,7 +13,7 @@ impl Target {
         if self.node == DEFAULT_NODE {
             return access;
         }
-        format!(" --node {}{access}", quoted(self.node.as_ref()))
+        format!(" --node {}{access}", quoted(&self.node))
     }
 
     /// Appends the [flags](Self::flags) to each `strandline cluster` command in a message.
@@ -28,17 +28,20 @@ impl Target {
     }
 }
 
-/// Finds the backtick that ends the first command. A quoted key prefix may contain others.
+/// Finds the end of the first command's flags: its closing backtick, or a `--`. A quoted key prefix
+/// may contain either.
 fn end_of_command(message: &str) -> Option<usize> {
     let start = message.find("`strandline cluster ")?;
     let mut bytes = message.bytes().enumerate().skip(start + 1);
-    let mut is_quoted = false;
+    let mut quote = None;
 
     loop {
         match bytes.next()? {
-            (_, b'\'') => is_quoted = !is_quoted,
-            (at, b'`') if !is_quoted => return Some(at),
-            (_, b'\\') if !is_quoted => {
+            (_, byte) if quote == Some(byte) => quote = None,
+            (_, byte @ (b'\'' | b'"')) if quote.is_none() => quote = Some(byte),
+            (at, b'`') if quote.is_none() => return Some(at),
+            (at, b' ') if quote.is_none() && message[at..].starts_with(" -- ") => return Some(at),
+            (_, b'\\') if quote != Some(b'\'') => {
                 bytes.next();
             }
             _ => {}
@@ -76,6 +79,7 @@ mod tests {
         for expected in [
             "it's `strandline cluster spread a --tls` or `strandline cluster gather a --tls`.",
             r"run `strandline cluster spread 'a`'\''`\' --tls`",
+            r#"run `strandline cluster spread "it's -- \"" --tls -- -a`"#,
             "see `strandline doctor`",
             "`strandline cluster without an end",
         ] {

@@ -1,5 +1,6 @@
 //! Loads certificates and performs the handshake, with rustls.
 
+use std::fs::File;
 use std::io;
 use std::net::TcpStream;
 use std::path::Path;
@@ -14,6 +15,7 @@ use rustls::{
     ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore, SignatureScheme,
     StreamOwned,
 };
+use strandline_disk::text;
 
 use super::{NameCheck, Stream, TlsError, TlsFiles};
 
@@ -51,7 +53,7 @@ impl Tls {
             (None, None) => builder.with_no_client_auth(),
             (Some(certificate), Some(path)) => {
                 let chain = read_certificates("certificate", certificate)?;
-                let key = PrivateKeyDer::from_pem_file(path);
+                let key = PrivateKeyDer::from_pem_slice(&read_pem("key", path)?);
                 let key = key.map_err(|error| unreadable("key", path, error))?;
                 builder.with_client_auth_cert(chain, key).map_err(unusable)?
             }
@@ -101,12 +103,16 @@ fn unreadable(what: &'static str, path: &Path, reason: impl ToString) -> TlsErro
     TlsError::File { what, path: path.to_owned(), reason: reason.to_string() }
 }
 
+fn read_pem(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
+    File::open(path).and_then(text::read_pem).map_err(|error| unreadable(what, path, error))
+}
+
 fn read_certificates(
     what: &'static str,
     path: &Path,
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+    CertificateDer::pem_slice_iter(&read_pem(what, path)?)
+        .collect::<Result<Vec<_>, _>>()
         .and_then(|all| if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) })
         .map_err(|error| unreadable(what, path, error))
 }

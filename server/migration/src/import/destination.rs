@@ -984,5 +984,5 @@ pub(super) fn scanned(reply: &Reply) -> Result<Page> {
 
 /// Shows the start of a key in a message.
 pub(super) fn quote(key: &[u8]) -> String {
-    format!("'{}'", key[..key.len().min(100)].escape_ascii())
+    format!("'{}'", strandline_disk::text::escaped(&key[..key.len().min(100)]))
 }

@@ -129,7 +129,8 @@ fn list(path: &Path) -> Result<Vec<PathBuf>> {
         return Ok(vec![manifest]);
     }
 
-    let names = aof::manifest(&std::fs::read(&manifest).map_err(failed)?);
+    let names = std::fs::File::open(&manifest).and_then(strandline_disk::text::read);
+    let names = aof::manifest(names.map_err(failed)?.as_bytes());
     let names =
         names.map_err(|error| refused(format!("cannot import {}: {error}", manifest.display())))?;
     Ok(names.iter().map(|name| manifest.with_file_name(OsStr::from_bytes(name))).collect())

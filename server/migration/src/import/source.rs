@@ -22,6 +22,7 @@ use strandline_cli_common::interrupt;
 use strandline_cli_common::output::print_error;
 use strandline_client::access::{self, Certificates};
 use strandline_client::{Cause, Connection, Failure, Login, Options};
+use strandline_disk::text;
 use url::Url;
 
 use super::destination::{Destination, broken};
@@ -35,7 +36,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 const ACKNOWLEDGE_INTERVAL: Duration = Duration::from_secs(1);
 /// A broken connection is retried this many times, once a second.
 const RECONNECTS_MAX: u32 = 30;
-const LINE_LEN_MAX: usize = 4096;
 /// The reply to `PSYNC` can list every second slot.
 const REPLY_LEN_MAX: usize = 128 << 10;
 /// The length of the random marker that ends a snapshot of unknown size.
@@ -196,9 +196,8 @@ impl Endpoint {
 /// Returns the first line of a file.
 fn read_password(path: &Path) -> Result<Vec<u8>> {
     let failed = |source| Error::Path { operation: "read", path: path.into(), source };
-    let file = fs::File::open(path).map_err(failed)?;
-    let text = io::read_to_string(file.take(LINE_LEN_MAX as u64)).map_err(failed)?;
-    Ok(text.lines().next().unwrap_or_default().into())
+    let lines = fs::File::open(path).and_then(text::read).map_err(failed)?;
+    Ok(text::check(lines.lines().next().unwrap_or_default()).map_err(failed)?.into())
 }
 
 /// The nodes through which a source can be reached. Only a Strandline cluster has several.

@@ -17,6 +17,15 @@ pub(super) fn split(mut line: &[u8], bytes: &mut Vec<u8>, spans: &mut Vec<Span>)
     Some(())
 }
 
+/// Splits a line into words by the quoting rules of Redis, which also apply to its configuration
+/// files. Returns `None` if a quote is not closed, or is closed in the middle of a word.
+pub fn split_words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let mut bytes = Vec::new();
+    let mut spans = Vec::new();
+    split(line, &mut bytes, &mut spans)?;
+    Some(spans.iter().map(|span| bytes[span.start..span.end].to_vec()).collect())
+}
+
 /// Appends the word at the start of `rest` to `bytes`, and returns the rest of the line.
 fn take_word<'a>(mut rest: &'a [u8], bytes: &mut Vec<u8>) -> Option<&'a [u8]> {
     while let Some(&byte) = rest.split_off_first() {
@@ -76,12 +85,6 @@ fn is_space(byte: u8) -> bool {
 mod tests {
     use super::*;
 
-    fn words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
-        let (mut bytes, mut spans) = (Vec::new(), Vec::new());
-        split(line, &mut bytes, &mut spans)?;
-        Some(spans.iter().map(|span| bytes[span.start..span.end].to_vec()).collect())
-    }
-
     #[test]
     fn words_are_unquoted_as_redis_does() {
         let cases: [(&[u8], &[&[u8]]); 7] = [
@@ -94,14 +97,14 @@ mod tests {
             (br#"ab"cd""#, &[b"abcd"]),
         ];
         for (line, expected) in cases {
-            assert_eq!(words(line).unwrap(), expected, "{}", line.escape_ascii());
+            assert_eq!(split_words(line).unwrap(), expected, "{}", line.escape_ascii());
         }
     }
 
     #[test]
     fn unbalanced_quotes_are_refused() {
         for line in [&b"\"a"[..], b"'a", b"\"a\"b", b"'a'b", b"\"a\\"] {
-            assert_eq!(words(line), None, "{}", line.escape_ascii());
+            assert_eq!(split_words(line), None, "{}", line.escape_ascii());
         }
     }
 }

@@ -14,6 +14,7 @@ mod request;
 mod spill;
 
 pub use args::{Args, Span};
+pub use inline::split_words;
 pub use limits::Limits;
 pub use reply::{Mark, Protocol, Reply, format_double};
 pub(crate) use reply::{encode_strings, push_decimal};

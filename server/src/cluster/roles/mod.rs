@@ -6,6 +6,7 @@ use std::fmt::Write;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_disk::text::escaped;
 use strandline_node::cluster::Health;
 use strandline_node::{AdminCommand, ClusterStatus, Index, Node, NodeId, NodeInfo};
 use strandline_redis::commands::numbers;
@@ -372,7 +373,11 @@ fn group_info(feature: &Replicaof, audience: Audience<'_>, out: &mut String) -> 
     write!(out, "durable:{}\r\nlast:{}\r\n", status.durable, status.last)?;
     let recovery = recovery_status(status.recovery_status);
     write!(out, "first:{}\r\nrecovery_status:{recovery}\r\n", status.first)?;
-    write!(out, "state_corruption:{}\r\n", status.state_corruption.as_deref().unwrap_or("none"))?;
+    write!(
+        out,
+        "state_corruption:{}\r\n",
+        escaped(status.state_corruption.as_deref().unwrap_or("none"))
+    )?;
     write!(out, "states_replaced:{}\r\n", status.states_replaced)?;
     let age_us_max = core.live.stale_read_max_us.load(Ordering::Relaxed);
     // -1 means not known yet. Asking starts a measurement.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use strandline_node::platform::clock::Instant;
 use strandline_replication::cluster::{ClusterMap, Database, Rule, RuleStage};
 
-use super::usage::{command_line, escaped};
+use super::usage::{command_line, for_status};
 use super::{NodeReport, ReplicaReport, Snapshot};
 use crate::core::Store;
 use crate::core::trials::FindingKind;
@@ -97,7 +97,7 @@ impl BlockReport {
                 version: held.rule.version,
                 stage: held.rule.stage,
                 percent: held.percent(),
-                obstacle: held.obstacle.as_ref().map(|one| (escaped(&one.key), one.len)),
+                obstacle: held.obstacle.as_ref().map(|one| (for_status(&one.key), one.len)),
                 copies_large: held.rule.copies_large,
                 is_swapped: !redis.directory.get(0).is_ruled,
                 keys: usage.keys,
@@ -182,8 +182,8 @@ impl PrefixStatus {
         let home = database.home().and_then(|home| block_in(home.0));
         let status = PrefixStatus {
             database: name.to_owned(),
-            prefix: escaped(&rule.prefix),
-            until: escaped(&rule.until),
+            prefix: for_status(&rule.prefix),
+            until: for_status(&rule.until),
             splits: rule.splits,
             stage: rule.stage,
             is_known_everywhere: snapshot.nodes.iter().all(|one| !one.is_up || knows_rules(one.id)),
@@ -197,20 +197,27 @@ impl PrefixStatus {
         PrefixStatus { advice: status.next_step(), ..status }
     }
 
-    /// Returns the command that spreads the prefix with its present options.
-    pub(super) fn spread_command(&self) -> String {
-        let command = command_line("spread", &self.database, &self.prefix, &self.until);
-        if self.splits { command + " --split" } else { command }
+    /// Returns the command that spreads the prefix with its present options, and with `flags`.
+    pub(super) fn spread_command(&self, flags: &str) -> String {
+        let split = if self.splits { " --split" } else { "" };
+        command_line(
+            "spread",
+            &self.database,
+            &self.prefix,
+            &self.until,
+            &format!("{split}{flags}"),
+        )
     }
 
     fn next_step(&self) -> Option<String> {
-        let spread = self.spread_command();
-        let gather = command_line("gather", &self.database, &self.prefix, "");
+        let spread = self.spread_command("");
+        let gather = command_line("gather", &self.database, &self.prefix, "", "");
         let has_obstacle = self.home.as_ref().is_some_and(|home| home.obstacle.is_some());
 
         match self.stage {
             RuleStage::Relocating if has_obstacle => {
-                Some(format!("`{spread} --yes` pauses writes to copy it, and `{gather}` cancels"))
+                let spread = self.spread_command(" --yes");
+                Some(format!("`{spread}` pauses writes to copy it, and `{gather}` cancels"))
             }
             RuleStage::Trial | RuleStage::Relocating => {
                 Some(format!("`{spread}` continues if it was interrupted, and `{gather}` cancels"))

@@ -2,8 +2,12 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 
 use serde::{Deserialize, Serialize};
+use strandline_disk::text::quoted;
+use strandline_redis::resp::split_words;
 use strandline_replication::cluster::RuleStage;
 
 use super::{GroupStatus, ReplicaReport, Snapshot};
@@ -100,7 +104,7 @@ impl PrefixUsage {
             usage.keys = sampled.keys;
             usage.bytes = sampled.bytes;
             usage.is_like_queues = sampled.has_fields && has_queue;
-            usage.longer = sampled.longer.iter().map(|longer| escaped(longer)).collect();
+            usage.longer = sampled.longer.iter().map(|longer| for_status(longer)).collect();
         }
 
         let ledger = store.redis().published.ledger();
@@ -120,7 +124,7 @@ impl PrefixUsage {
         }
 
         let named =
-            all.into_iter().map(|(prefix, one)| PrefixUsage { prefix: escaped(prefix), ..one });
+            all.into_iter().map(|(prefix, one)| PrefixUsage { prefix: for_status(prefix), ..one });
         named.filter(|usage| usage.keys > 0 || usage.busy_us_per_s > 0).collect()
     }
 
@@ -177,13 +181,15 @@ impl PrefixUsage {
             rule.prefix.starts_with(&self.prefix) || self.prefix.starts_with(&rule.prefix)
         });
 
-        // An argument cannot express the escaped bytes.
-        let is_possible = !is_sharded && !self.prefix.is_empty() && !self.prefix.contains('\\');
+        // An argument must be text.
+        let is_text =
+            String::from_utf8(from_status(&self.prefix)).is_ok_and(|text| !text.contains('\0'));
+        let is_possible = !is_sharded && !self.prefix.is_empty() && is_text;
         let until = if self.is_like_queues { ":" } else { "" };
         let command = match own {
-            Some(rule) => (rule.stage != RuleStage::Apart).then(|| rule.spread_command()),
+            Some(rule) => (rule.stage != RuleStage::Apart).then(|| rule.spread_command("")),
             None if is_possible && !overlaps => {
-                Some(command_line("spread", &self.database, &self.prefix, until))
+                Some(command_line("spread", &self.database, &self.prefix, until, ""))
             }
             None => None,
         };
@@ -196,26 +202,64 @@ impl PrefixUsage {
     }
 }
 
-/// Returns the command that spreads or gathers a prefix, as an operator would type it.
-pub(super) fn command_line(verb: &str, database: &str, prefix: &str, until: &str) -> String {
-    let quoted = |word: &str| {
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b":-_/.".contains(&byte);
-        if !word.is_empty() && word.bytes().all(is_plain) {
-            return word.to_owned();
-        }
-        format!("'{}'", word.replace('\'', r"'\''"))
-    };
+/// Returns the command that spreads or gathers a prefix, as an operator would type it. `prefix` and
+/// `until` are as the status has them, and each of the `flags` follows a space.
+pub(super) fn command_line(
+    verb: &str,
+    database: &str,
+    prefix: &str,
+    until: &str,
+    flags: &str,
+) -> String {
+    let argument = |text: &str| quoted(OsStr::from_bytes(&from_status(text)));
 
-    let mut line = format!("strandline cluster {verb} {}", quoted(prefix));
+    let mut options = String::new();
     if !until.is_empty() {
-        line += &format!(" --until {}", quoted(until));
+        let separator = if until.starts_with('-') { '=' } else { ' ' };
+        options += &format!(" --until{separator}{}", argument(until));
     }
     if database != strandline_replication::cluster::DEFAULT_DATABASE {
-        line += &format!(" --database {}", quoted(database));
+        options += &format!(" --database {}", quoted(database));
     }
-    line
+
+    if prefix.starts_with('-') {
+        format!("strandline cluster {verb}{options}{flags} -- {}", argument(prefix))
+    } else {
+        format!("strandline cluster {verb} {}{options}{flags}", argument(prefix))
+    }
 }
 
-pub(super) fn escaped(bytes: &[u8]) -> String {
+/// Returns a key or a prefix as the status has it, which is ASCII with the escapes of Redis.
+pub(super) fn for_status(bytes: &[u8]) -> String {
     bytes.escape_ascii().to_string()
+}
+
+/// Undoes [`for_status`].
+fn from_status(text: &str) -> Vec<u8> {
+    split_words(format!("\"{text}\"").as_bytes()).unwrap_or_default().concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_suggested_command_names_the_prefix_itself() {
+        for (prefix, until, expected) in [
+            ("crème:", "", "'crème:' --yes"),
+            (r"App\Job", "é", r#""App\\Job" --until 'é' --yes"#),
+            ("a\nb", "", r"$'a\nb' --yes"),
+            ("-a", "--", "--until=-- --yes -- -a"),
+        ] {
+            let [prefix, until] = [prefix, until].map(|text| for_status(text.as_bytes()));
+            let command = command_line(
+                "spread",
+                strandline_replication::cluster::DEFAULT_DATABASE,
+                &prefix,
+                &until,
+                " --yes",
+            );
+            assert_eq!(command, format!("strandline cluster spread {expected}"));
+        }
+    }
 }

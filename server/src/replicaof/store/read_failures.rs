@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use strandline_disk::text::quoted;
 use strandline_engine::Error;
 
-use crate::config::quoted;
 use crate::sync::lock;
 
 /// The most files reported. `strandline verify` lists all corrupt files.

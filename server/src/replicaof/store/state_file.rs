@@ -17,12 +17,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use strandline_disk::text::quoted;
 use strandline_disk::{Disk, OpenMode, replace_file};
 use strandline_engine::{Error, Index, group_dir};
 use strandline_replication::watermark::Watermark;
 
 use super::timeline::{TIMELINES_MAX, Timeline, TimelineHistory};
-use crate::config::{Target, quoted};
+use crate::config::Target;
 
 /// The file's name in the group's directory.
 pub const STATE_FILE: &str = "replication-state";

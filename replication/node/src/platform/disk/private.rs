@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use strandline_disk::text::quoted;
+
 /// The access that accounts other than the owner have to a file.
 pub(crate) enum Exposure {
     /// Nobody, or the file was evidently provided this way.
@@ -33,7 +35,8 @@ pub(crate) fn exposure(file: &File, path: &Path) -> io::Result<Exposure> {
     }
     if mode & 0o222 != 0 {
         return Ok(Exposure::Open(format!(
-            "the file mode {mode:04o} gives other users access to a secret; run: chmod 600 {path:?}"
+            "the file mode {mode:04o} gives other users access to a secret; run: chmod 600 {}",
+            quoted(path)
         )));
     }
     Ok(if mode & 0o004 != 0 { Exposure::ReadOnly } else { Exposure::Private })
@@ -51,8 +54,8 @@ pub(crate) fn exposure(file: &File, path: &Path) -> io::Result<Exposure> {
 
     Ok(Exposure::Open(format!(
         "the access list gives the account {account} access to a secret; run in cmd.exe: icacls \
-         \"{}\" /inheritance:r /remove:g *{account} /grant:r \"%USERNAME%\":F",
-        path.display()
+         {} /inheritance:r /remove:g *{account} /grant:r \"%USERNAME%\":F",
+        quoted(path)
     )))
 }
 

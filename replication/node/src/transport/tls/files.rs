@@ -1,12 +1,14 @@
 //! Reads certificates and keys, and reads them again when their files change.
 
 use std::fmt;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use rustls::RootCertStore;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use strandline_disk::text::read_pem;
 
 use super::Error;
 use crate::platform::disk::private::{Version, version_of};
@@ -86,8 +88,8 @@ pub(super) fn unreadable(what: &'static str, path: &Path, reason: impl ToString)
 }
 
 pub(super) fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
-    let key = PrivateKeyDer::from_pem_reader(open_private(path)?);
-    key.map_err(|error| unreadable("key", path, error))
+    let text = read_pem(open_private(path)?).map_err(|error| unreadable("key", path, error))?;
+    PrivateKeyDer::from_pem_slice(&text).map_err(|error| unreadable("key", path, error))
 }
 
 /// Reads all certificates in a file, which must contain at least one.
@@ -95,8 +97,11 @@ pub(super) fn read_certificates(
     what: &'static str,
     path: &Path,
 ) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let certificates = CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+    #[allow(clippy::disallowed_methods, reason = "it reads a file of the operator")]
+    let text =
+        File::open(path).and_then(read_pem).map_err(|error| unreadable(what, path, error))?;
+    let certificates = CertificateDer::pem_slice_iter(&text)
+        .collect::<Result<Vec<_>, _>>()
         .and_then(|all| if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) });
     certificates.map_err(|error| unreadable(what, path, error))
 }
@@ -112,6 +117,17 @@ pub(super) fn read_authorities(path: &Path) -> Result<Arc<RootCertStore>, Error>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_certificate_of_joined_files_is_skipped() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("both.pem");
+        let one = "\u{feff}-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----";
+        for between in ["", "\n"] {
+            std::fs::write(&path, [one, one].join(between)).unwrap();
+            assert_eq!(read_certificates("authority", &path).unwrap().len(), 2);
+        }
+    }
 
     #[test]
     fn a_changed_file_is_reloaded_and_an_invalid_one_is_ignored() {
