@@ -79,7 +79,7 @@ pub use types::batch::{Batch, Op, OpKind};
 pub use types::entry::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind};
 pub use types::fragment::{Join, decode_fragment, discard_entry, fragment_entry};
 pub use types::group::GroupId;
-pub use types::keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX};
+pub use types::keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX, KeyspaceName};
 pub use types::keyspace_entry::{
     Decoded as KeyspaceCommand, Ingest, IngestSource, Rename, Renaming,
     create as keyspace_create_entry, decode as decode_keyspace_command,

@@ -4,6 +4,10 @@
 //! deletion. Its commit is validated like that of any transaction, so a later write to those ranges
 //! is a conflict.
 //!
+//! That validation may compare values, and so overlook a put of the value that a key already had.
+//! Such a put is harmless to a read, but a deletion would undo it. Just before each attempt, the
+//! ingestion therefore also looks for puts by their log index.
+//!
 //! The background purge writes there too, when it deletes expired keys. That must not fail the
 //! ingestion, or one that replaces a cache would never succeed. After a conflict in an expiring
 //! keyspace, the ingestion therefore holds the writers of its ranges back, and compares the live
@@ -59,12 +63,27 @@ impl DeletedRanges {
     ) -> Result<Position> {
         let set =
             ReadSet::new(self.ranges.iter().map(|range| (range.keyspace, range.rows.clone())));
+        let begun = self.snapshot.state().view.index();
+
+        // Returns `None` after a conflict that the purge may have caused.
+        let expires = self.ranges.iter().any(|range| range.layout.expires());
         let mut attempt = |snapshot: &OpenSnapshot| {
-            commit(snapshot.reads(set.clone(), Deadline::NEVER, OnConflict::Wait)?)
+            let reads = snapshot.reads(set.clone(), Deadline::NEVER, OnConflict::Wait)?;
+            let view = store.view()?;
+            for (keyspace, rows) in set.ranges() {
+                if view.has_put_since(*keyspace, &rows.to_range(), begun)? {
+                    return Err(Error::Conflict);
+                }
+            }
+            drop(view);
+
+            match commit(reads) {
+                Err(Error::Conflict) if expires => Ok(None),
+                outcome => outcome.map(Some),
+            }
         };
-        match attempt(&self.snapshot) {
-            Err(Error::Conflict) if self.ranges.iter().any(|range| range.layout.expires()) => {}
-            outcome => return outcome,
+        if let Some(position) = attempt(&self.snapshot)? {
+            return Ok(position);
         }
 
         let writer = store.writer()?;
@@ -87,10 +106,10 @@ impl DeletedRanges {
             }
 
             self.snapshot = later;
-            match attempt(&self.snapshot) {
-                Err(Error::Conflict) => time_limit = time_limit.max(2 * waiting::since(began)),
-                outcome => return outcome,
+            if let Some(position) = attempt(&self.snapshot)? {
+                return Ok(position);
             }
+            time_limit = time_limit.max(2 * waiting::since(began));
         }
         Err(Error::Conflict)
     }

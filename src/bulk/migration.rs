@@ -51,7 +51,8 @@ impl Db {
 
     /// Renames a keyspace of any types, atomically, durably and in constant time. Existing handles
     /// stay with the keyspace, and snapshots and transactions are not affected. If another keyspace
-    /// is then renamed to `from`, those handles fail as after a [swap](Db::swap_keyspaces).
+    /// is then renamed to `from`, or is swapped with this one, those handles fail as after a
+    /// [swap](Db::swap_keyspaces).
     ///
     /// # Errors
     ///
@@ -70,7 +71,8 @@ impl Db {
     /// its pairs and its types.
     ///
     /// Open the names again afterwards. On every node, reads and writes through the earlier handles
-    /// fail with [`Error::KeyspaceReplaced`], and so does the commit of an earlier write to one.
+    /// fail with [`Error::KeyspaceReplaced`], and so does the commit of an earlier write to one, or
+    /// of a transaction that has read through one and writes anything.
     /// Those handles still work with earlier snapshots, and with [`Db::drop_keyspace`].
     ///
     /// ```

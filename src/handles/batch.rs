@@ -273,7 +273,9 @@ impl Batch {
     }
 
     /// Like [`commit`](Batch::commit), but does not block. It works on any async runtime, and
-    /// concurrent writes share one fsync.
+    /// concurrent writes share one fsync. In a local store, a batch of up to about 64 KiB at
+    /// [`Durability::Memory`] is written by the first poll, unless it has to wait for a sync, for
+    /// backpressure or for another write. A loop of such writes therefore rarely yields.
     ///
     /// The batch is submitted when the future is first polled. Writes take effect in the order of
     /// their submission, and before any blocking write that starts later. It is safe to drop the

@@ -44,14 +44,14 @@ pub struct Keyspace<K = Bytes, V = Bytes> {
     id: KeyspaceId,
     layout: Arc<Layout>,
     /// `None` if the handle never becomes stale.
-    binding: Option<Arc<Binding>>,
+    binding: Option<Binding>,
     types: PhantomData<fn() -> (K, V)>,
 }
 
 impl<K, V> Clone for Keyspace<K, V> {
     fn clone(&self) -> Self {
         let unbound = Self::new(Arc::clone(&self.store), self.id, Arc::clone(&self.layout));
-        Self { binding: self.binding.clone(), ..unbound }
+        Self { binding: self.binding, ..unbound }
     }
 }
 
@@ -77,8 +77,8 @@ impl<K, V> Keyspace<K, V> {
         Self { binding: self.store.bind(self.id, self.name()), ..self }
     }
 
-    pub(super) fn binding(&self) -> Option<&Arc<Binding>> {
-        self.binding.as_ref()
+    pub(super) fn binding(&self) -> Option<Binding> {
+        self.binding
     }
 
     /// Fails if the handle is stale in `view`, or without one in the latest state of this node.

@@ -33,6 +33,7 @@ use crate::store::cold_reads::Lookups;
 use crate::store::expiry::{ReadTime, ScanExpiry};
 #[cfg(feature = "replicated")]
 use crate::store::replicated_log::proof;
+use crate::store::write::binding::{Binding, Bindings};
 #[cfg(feature = "typed")]
 use crate::store::write::command::Context;
 use crate::store::write::command::Obstacle;
@@ -190,6 +191,8 @@ struct Workspace {
     writes: Overlay,
     keys_read: BTreeSet<(KeyspaceId, Vec<u8>)>,
     ranges_read: Vec<(KeyspaceId, Bounds)>,
+    /// The bindings of the handles through which it has read.
+    bindings: Bindings,
     /// The earliest deadline of the live rows that were read.
     deadline: Option<Deadline>,
     /// The expiring rows that the transaction has put itself. No other transaction can see them
@@ -654,9 +657,12 @@ impl Transaction {
         let workspace = lock(&self.workspace);
         let set = workspace.reads();
 
-        // A transaction that only reads is serialized at its snapshot, so later expiry does not
-        // matter.
+        // A transaction that only reads is serialized at its snapshot, so neither later expiry nor
+        // a later swap of keyspaces matters.
         let deadline = workspace.deadline.filter(|_| has_writes).unwrap_or(Deadline::NEVER);
+        for binding in workspace.bindings.iter().filter(|_| has_writes) {
+            write.bindings.insert(binding);
+        }
         drop(workspace);
 
         if needs_check {
@@ -688,6 +694,13 @@ impl Transaction {
     /// Notes an error that the program is about to get.
     pub(super) fn note_error(&self, error: &Error) {
         lock(&self.workspace).note_error(error);
+    }
+
+    /// Records the binding of a handle through which the transaction reads.
+    pub(super) fn record_binding(&self, binding: Option<Binding>) {
+        if let Some(binding) = binding {
+            lock(&self.workspace).bindings.insert(binding);
+        }
     }
 
     /// Records that a row was read before its deadline.

@@ -338,7 +338,10 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         self.keyspace.check_binding(match self.source {
             Source::Latest => None,
             Source::Snapshot(snapshot) => Some(snapshot.engine_view()?),
-            Source::Transaction(tx) => Some(tx.engine_view()?),
+            Source::Transaction(tx) => {
+                tx.record_binding(self.keyspace.binding());
+                Some(tx.engine_view()?)
+            }
         })
     }
 

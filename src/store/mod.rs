@@ -9,6 +9,8 @@
 //! async call --> queue --> job --+            +--> replicated: proposer --> Raft --> handler
 //! ```
 //!
+//! An async write that need not wait goes to the writer on the caller's thread.
+//!
 //! | module | purpose |
 //! |---|---|
 //! | [`mod@write`] | the writer, which orders, validates and groups all writes |
@@ -525,12 +527,12 @@ impl Store {
     }
 
     /// Returns the binding for a new handle of `keyspace`.
-    pub(crate) fn bind(&self, keyspace: KeyspaceId, name: &str) -> Option<Arc<Binding>> {
+    pub(crate) fn bind(&self, keyspace: KeyspaceId, name: &str) -> Option<Binding> {
         Binding::new(self.writer_unchecked().engine(), keyspace, name)
     }
 
     /// Fails if a handle is stale in `view`, or without one in the latest state of this node.
-    pub(crate) fn check_binding(&self, binding: &Binding, view: Option<&View>) -> Result<()> {
+    pub(crate) fn check_binding(&self, binding: Binding, view: Option<&View>) -> Result<()> {
         self.writer_unchecked().check_binding(binding, view)
     }
 
@@ -577,9 +579,7 @@ impl Store {
                 }
                 writer.finish(appended)
             }
-            Access::Writing { queue, .. } if !self.is_simulated => {
-                queue.submit(write)?.outcome().await
-            }
+            Access::Writing { queue, .. } if !self.is_simulated => queue.commit(write).await,
             _ => self.commit(write),
         }
     }

@@ -1,8 +1,12 @@
 //! The queue of async writes.
 //!
-//! Even an append can block, on backpressure or on a new WAL segment. A future therefore only
-//! queues its write, and a job of the shared thread pool commits it. In each *pass*, the job takes
-//! some writes and appends them all. The next step depends on the store:
+//! While the queue is empty, a future commits a small unsynced write to a local store on its own
+//! thread, as far as that needs no wait. It is then normally complete at its first poll.
+//!
+//! But even an append can block, on backpressure or on a new WAL segment. A future therefore queues
+//! any other write, or what is left to do of one, and a job of the shared thread pool commits it.
+//! In each *pass*, the job takes some writes and appends them all. The next step depends on the
+//! store:
 //!
 //! - In a local store, the job waits for those writes, which share one fsync.
 //! - In a replicated store, they stay *in flight* while the job goes on to the next pass. A
@@ -17,14 +21,15 @@
 //! resolver delays the write's reply by that pause. It never sleeps itself, so a small write does
 //! not wait for the pause of a large one.
 //!
-//! Dropping a future withdraws its write if the job has not taken it yet, and the job takes none
-//! while those in flight fill the log's window. The queue thus holds only the writes of live
-//! futures, plus one pass or one window, and needs no other limit.
+//! Dropping a future withdraws its write if it is not appended and the job has not taken it yet.
+//! The job takes none while those in flight fill the log's window. The queue thus holds only the
+//! writes of live futures, plus one pass, one window or what the WAL has accepted, and needs no
+//! other limit.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_channel::oneshot;
@@ -41,10 +46,12 @@ use crate::{Error, MemoryReservation, Position, Result};
 const PASS_LEN: usize = 1024;
 const PASS_SIZE: usize = 4 << 20;
 
+type Outcome = oneshot::Receiver<Result<Position>>;
+
 pub(crate) struct Queue {
     writer: Arc<Writer>,
     waiting: Mutex<Waiting>,
-    /// The writes that were submitted, and neither appended nor withdrawn.
+    /// The writes that were submitted, and that no pass has appended and no future has withdrawn.
     unappended: AtomicUsize,
     in_flight: Mutex<InFlight>,
     throttled: Mutex<Vec<Throttled>>,
@@ -82,6 +89,10 @@ struct Waiting {
 
 struct Queued {
     write: Arc<Write>,
+    /// Set if the future has appended the write itself.
+    appended: Option<Appended>,
+    /// Set if the future has also charged the write to the throttle.
+    pause: Option<Pause>,
     reply: oneshot::Sender<Result<Position>>,
     submitted: Instant,
     /// The bytes of the log's window that the write takes.
@@ -106,6 +117,31 @@ impl Queue {
         self.unappended.load(Ordering::Acquire) == 0
     }
 
+    /// Commits a write without blocking.
+    pub(crate) async fn commit(self: &Arc<Self>, write: Arc<Write>) -> Result<Position> {
+        let Some(appended) = self.is_empty().then(|| self.writer.try_append(&write)).flatten()
+        else {
+            return self.submit(write)?.outcome().await;
+        };
+
+        let is_visible = appended.awaited() <= Some(self.writer.engine().applied().0);
+        let is_written = is_visible && matches!(appended, Appended::Local(..));
+        let pause = is_written.then(|| self.writer.engine().pause_for(write.size())).flatten();
+        if is_visible && pause.is_none() {
+            return self.writer.finish(appended);
+        }
+
+        let (queued, outcome) = self.new_entry(write);
+        let submitted = match self.lock_running() {
+            Ok(waiting) => {
+                self.push(waiting, Queued { appended: Some(appended), pause, ..queued }, outcome)
+            }
+            // The write takes effect, so it must not fail. A closing store syncs it anyway.
+            Err(_) => return self.writer.finish(appended),
+        };
+        submitted.outcome().await
+    }
+
     pub(crate) fn submit(self: &Arc<Self>, write: Arc<Write>) -> Result<Submitted<'_>> {
         // If the writer has forgotten the keys of writes since a transaction's snapshot, the
         // transaction is validated by repeating its reads. That happens here, on the caller's
@@ -115,12 +151,13 @@ impl Queue {
             return Err(Error::Conflict);
         }
 
-        let memory = self.reserve(write.size());
-        let cost = self.writer.log().cost(&write);
-        let (reply, outcome) = oneshot::channel();
-        let queued = Queued { write, reply, submitted: Instant::now(), cost, memory };
+        let (queued, outcome) = self.new_entry(write);
+        Ok(self.push(self.lock_running()?, queued, outcome))
+    }
 
-        let mut waiting = lock(&self.waiting);
+    /// Locks the waiting writes, and makes sure that the jobs exist.
+    fn lock_running(self: &Arc<Self>) -> Result<MutexGuard<'_, Waiting>> {
+        let waiting = lock(&self.waiting);
         if waiting.is_stopped {
             return Err(Error::Closed);
         }
@@ -128,7 +165,23 @@ impl Queue {
             let jobs = self.start_jobs()?;
             self.jobs.get_or_init(|| jobs);
         }
+        Ok(waiting)
+    }
 
+    fn new_entry(&self, write: Arc<Write>) -> (Queued, Outcome) {
+        let memory = self.reserve(write.size());
+        let cost = self.writer.log().cost(&write);
+        let (reply, outcome) = oneshot::channel();
+        let submitted = Instant::now();
+        (Queued { write, appended: None, pause: None, reply, submitted, cost, memory }, outcome)
+    }
+
+    fn push(
+        &self,
+        mut waiting: MutexGuard<'_, Waiting>,
+        queued: Queued,
+        outcome: Outcome,
+    ) -> Submitted<'_> {
         // The job needs the lock that is held here, so it cannot miss the write below. If other
         // writes are waiting, it will run again for those.
         if waiting.writes.is_empty() {
@@ -139,7 +192,7 @@ impl Queue {
         let id = waiting.last_id;
         waiting.writes.insert(id, queued);
         self.unappended.fetch_add(1, Ordering::AcqRel);
-        Ok(Submitted { queue: self, id, outcome })
+        Submitted { queue: self, id, outcome }
     }
 
     fn start_jobs(self: &Arc<Self>) -> Result<Jobs> {
@@ -176,8 +229,9 @@ impl Queue {
         let Waiting { writes, .. } = std::mem::replace(&mut *lock(&self.waiting), stopped);
         self.unappended.fetch_sub(writes.len(), Ordering::AcqRel);
 
-        for queued in writes.into_values() {
-            answer(queued.reply, Err(Error::Closed));
+        for mut queued in writes.into_values() {
+            let appended = queued.appended.take().ok_or(Error::Closed);
+            self.resolve(queued, appended);
         }
         if let Some(Jobs { committer, resolver }) = self.jobs.get() {
             committer.stop();
@@ -231,7 +285,7 @@ impl Queue {
 
     /// Appends the writes of a pass, and resolves those that need not stay in flight.
     fn commit_pass(&self) -> Next {
-        let pass = self.take_pass();
+        let mut pass = self.take_pass();
         if pass.is_empty() {
             return Next::WhenWoken;
         }
@@ -239,11 +293,12 @@ impl Queue {
         // Append everything before waiting, so that it shares one fsync.
         let log = self.writer.log();
         let overdue = log.overdue();
-        let append = |queued: &Queued| match &overdue {
-            Some((before, error)) if queued.submitted < *before => Err(error.clone()),
+        let append = |queued: &mut Queued| match (queued.appended.take(), &overdue) {
+            (Some(appended), _) => Ok(appended),
+            (_, Some((before, error))) if queued.submitted < *before => Err(error.clone()),
             _ => self.writer.append(Arc::clone(&queued.write)),
         };
-        let appended: Vec<_> = pass.iter().map(append).collect();
+        let appended: Vec<_> = pass.iter_mut().map(append).collect();
 
         // Only now may blocking writes bypass the queue, because these writes have their places in
         // the log.
@@ -311,7 +366,7 @@ impl Queue {
 
     /// Waits for the outcome of a write, and passes it to the future.
     fn resolve(&self, queued: Queued, appended: Result<Appended>) {
-        let Queued { reply, write, memory, .. } = queued;
+        let Queued { reply, write, memory, pause, .. } = queued;
         let outcome = appended.and_then(|appended| self.writer.finish(appended));
         let size = write.size();
         let is_empty = write.is_empty();
@@ -319,7 +374,7 @@ impl Queue {
 
         if let Ok(position) = outcome
             && !is_empty
-            && let Some(pause) = self.writer.engine().pause_for(size)
+            && let Some(pause) = pause.or_else(|| self.writer.engine().pause_for(size))
         {
             lock(&self.throttled).push(Throttled { pause, position, reply });
             self.jobs().resolver.wake();
@@ -339,7 +394,7 @@ fn answer(reply: oneshot::Sender<Result<Position>>, outcome: Result<Position>) {
 pub(crate) struct Submitted<'a> {
     queue: &'a Queue,
     id: u64,
-    outcome: oneshot::Receiver<Result<Position>>,
+    outcome: Outcome,
 }
 
 impl Submitted<'_> {
@@ -354,7 +409,11 @@ impl Submitted<'_> {
 
 impl Drop for Submitted<'_> {
     fn drop(&mut self) {
-        let withdrawn = lock(&self.queue.waiting).writes.remove(&self.id);
+        // An appended write stays, because nothing else may make it visible soon.
+        let mut waiting = lock(&self.queue.waiting);
+        let is_unappended = |_: &u64, queued: &mut Queued| queued.appended.is_none();
+        let withdrawn = waiting.writes.extract_if(self.id..=self.id, is_unappended).next();
+        drop(waiting);
         if withdrawn.is_some() {
             self.queue.unappended.fetch_sub(1, Ordering::AcqRel);
         }
@@ -364,10 +423,80 @@ impl Drop for Submitted<'_> {
 #[cfg(test)]
 mod tests {
     use std::pin::pin;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::time::Duration;
 
     use futures_lite::future::{block_on, poll_once};
+    use strandline_disk::SimulatedDisk;
 
-    use crate::Db;
+    use crate::fixture::wait_until;
+    use crate::store::journal::PageCache;
+    use crate::{Db, Durability, Error};
+
+    fn open_unsynced(disk: &Arc<SimulatedDisk>) -> Db {
+        let options = Db::options().durability(Durability::Memory);
+        let options = options.sync_interval(Duration::from_secs(3600));
+        Db::open_on(disk.mount(), "/db".as_ref(), &options, |_| PageCache::UNKNOWN).unwrap()
+    }
+
+    #[test]
+    fn an_async_write_that_need_not_wait_is_complete_at_its_first_poll() {
+        let disk = SimulatedDisk::new(1);
+        let db = open_unsynced(&disk);
+        let named = db.keyspace("named").unwrap();
+        let [mut winner, mut loser] = [(); 2].map(|()| db.transaction());
+        for tx in [&mut winner, &mut loser] {
+            tx.get(&db, "count").and_then(|_| tx.put(&db, "count", "1")).unwrap();
+        }
+
+        block_on(poll_once(db.put_async("gone", ""))).unwrap().unwrap();
+        block_on(poll_once(named.put_async("kept", ""))).unwrap().unwrap();
+        block_on(poll_once(db.delete_async("gone"))).unwrap().unwrap();
+        block_on(poll_once(db.batch().commit_async())).unwrap().unwrap();
+        block_on(poll_once(winner.commit_async())).unwrap().unwrap();
+        assert!(matches!(block_on(poll_once(loser.commit_async())), Some(Err(Error::Conflict))));
+
+        disk.kill();
+        drop((named, db));
+        let db = open_unsynced(&disk);
+        assert_eq!(db.iter().keys().map(Result::unwrap).collect::<Vec<_>>(), [b"count"]);
+        assert!(db.keyspace("named").unwrap().contains_key("kept").unwrap());
+    }
+
+    #[test]
+    fn an_unsynced_async_write_leaves_the_sync_of_an_earlier_write_to_the_job() {
+        let disk = SimulatedDisk::new(1);
+        let db = open_unsynced(&disk);
+        let mut synced = db.batch();
+        synced.put(&db, "synced", "").unwrap();
+        synced.set_durability(Durability::Disk);
+        let _pending = db.store().writer().unwrap().append(synced.into_write().into()).unwrap();
+
+        let caller = std::thread::current().id();
+        let has_synced = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&has_synced);
+        disk.watch_syncs(move |_, _| {
+            flag.fetch_or(std::thread::current().id() == caller, Ordering::Relaxed);
+        });
+
+        // Nothing else would make these writes visible, so the job must do so without the future.
+        block_on(poll_once(db.put_async("dropped", "")));
+        wait_until(|| db.contains_key("dropped").unwrap());
+        assert!(db.contains_key("synced").unwrap());
+        assert!(!has_synced.load(Ordering::Relaxed));
+    }
+
+    #[test]
+    fn a_small_async_write_is_throttled() {
+        let db = open_unsynced(&SimulatedDisk::new(1));
+        db.store().engine().unwrap().limit_write_rate(Some(1));
+        let mut put = pin!(db.put_async("key", [0; 1000]));
+        assert!(block_on(poll_once(&mut put)).is_none());
+
+        db.store().engine().unwrap().limit_write_rate(None);
+        block_on(put).unwrap();
+    }
 
     #[test]
     fn a_small_async_write_does_not_wait_for_the_pause_of_a_large_one() {

@@ -35,7 +35,7 @@ use strandline_disk::canary;
 use strandline_wal::{Lsn, Reader, Records, Wal};
 
 use crate::engine::changes::{Changes, Deferred};
-use crate::engine::pipeline::{Pipeline, QueueItem};
+use crate::engine::pipeline::{Pipeline, QueueItem, SPINS_MAX};
 use crate::memtable::Memtable;
 use crate::table::ReadMode;
 use crate::tree::lsm::Tree;
@@ -412,22 +412,40 @@ impl Committer {
     pub(crate) fn apply_early(&self, relieve: &mut dyn FnMut()) -> Result<bool> {
         loop {
             let mut applier = self.lock();
-            applier.check_appended()?;
-            let is_overrun = match applier.apply_early(&self.tree) {
-                Ok(is_overrun) => is_overrun,
-                Err(error) => {
-                    self.fail(&mut applier, error);
-                    applier.check()?;
-                    false
-                }
-            };
-            applier.machine.published(self.tree.applied());
-            if !is_overrun {
+            if !self.apply_early_with(&mut applier)? {
                 return Ok(std::mem::take(&mut applier.sealed));
             }
             drop(applier);
             relieve();
         }
+    }
+
+    /// Like [`apply_early`](Committer::apply_early), but gives up if another thread holds the
+    /// applier for long, or if the memtables need a flush.
+    pub(crate) fn try_apply_early(&self) -> Result<bool> {
+        for _ in 0..SPINS_MAX {
+            if let Ok(mut applier) = self.applier.try_lock() {
+                self.apply_early_with(&mut applier)?;
+                return Ok(std::mem::take(&mut applier.sealed));
+            }
+            std::hint::spin_loop();
+        }
+        Ok(false)
+    }
+
+    /// Applies early entries, and returns true if it stopped because of an overrun.
+    fn apply_early_with(&self, applier: &mut Applier) -> Result<bool> {
+        applier.check_appended()?;
+        let is_overrun = match applier.apply_early(&self.tree) {
+            Ok(is_overrun) => is_overrun,
+            Err(error) => {
+                self.fail(applier, error);
+                applier.check()?;
+                false
+            }
+        };
+        applier.machine.published(self.tree.applied());
+        Ok(is_overrun)
     }
 
     /// Returns the error that stopped the store, if any.

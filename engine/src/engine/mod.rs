@@ -331,6 +331,25 @@ impl Engine {
         )
     }
 
+    /// Like [`append_batch`](Engine::append_batch) at [`Durability::Memory`], for a thread that
+    /// must not wait for the disk or for background work. Returns `None`, and has changed nothing,
+    /// if that call would wait or fail.
+    ///
+    /// Finishing the batch does not wait either, and may leave it unapplied. Another thread must
+    /// then [wait for it](Engine::wait_until_applied).
+    ///
+    /// # Panics
+    ///
+    /// If the batch is empty.
+    pub fn try_append_batch<'a>(
+        &'a self,
+        batch: &'a Batch,
+        then: impl FnOnce(Index),
+    ) -> Option<PendingBatch<'a>> {
+        assert!(!batch.is_empty(), "an empty batch has no entry");
+        PendingBatch::try_append(self, batch, then)
+    }
+
     /// Like [`append_batch`](Engine::append_batch) for each of `batches`, but takes each lock once.
     /// They get consecutive indexes, and `then` is called with the first. Each is an entry of its
     /// own, so a crash may leave only the first few.
@@ -444,6 +463,15 @@ impl Engine {
         inner.committer.check()
     }
 
+    /// Returns whether [`admit`](Engine::admit) would succeed without any wait or work.
+    fn admits_at_once(&self) -> bool {
+        let Inner { commit, background, tree, committer, .. } = &*self.inner;
+        *commit == Commit::WhenDurable
+            && background.has_jobs()
+            && !tree.stalled()
+            && committer.check().is_ok()
+    }
+
     /// Applies the entries up to `index` without waiting for them to be durable. It stops at the
     /// first entry that is at level `Disk` and not durable yet.
     fn apply_early(&self, index: Index) -> Result<()> {
@@ -453,6 +481,18 @@ impl Engine {
         // The first thread to get here applies all entries that are ready, so the others often find
         // theirs applied.
         if self.applied() < index && committer.apply_early(&mut || background.relieve_early())? {
+            background.wake();
+        }
+        Ok(())
+    }
+
+    /// Like [`apply_early`](Engine::apply_early), but also stops where that would wait.
+    fn try_apply_early(&self, index: Index) -> Result<()> {
+        let Inner { committer, background, .. } = &*self.inner;
+        if committer.pipeline().is_soon_prepared(index)
+            && self.applied() < index
+            && committer.try_apply_early()?
+        {
             background.wake();
         }
         Ok(())

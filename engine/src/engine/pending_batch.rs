@@ -11,6 +11,8 @@
 use std::borrow::Borrow;
 use std::sync::Arc;
 
+use strandline_wal::Lsn;
+
 use super::pipeline::Preparation;
 use crate::memtable::Memtable;
 use crate::{Batch, Durability, Engine, Index, OpKind, Result};
@@ -27,7 +29,39 @@ pub struct PendingBatch<'a, B = Batch> {
     batches: &'a [B],
     durability: Durability,
     was_wal_full: bool,
+    may_wait: bool,
     preparation: Preparation<'a, Arc<Memtable>>,
+}
+
+impl<'a> PendingBatch<'a> {
+    /// Implements [`Engine::try_append_batch`].
+    pub(super) fn try_append(
+        engine: &'a Engine,
+        batch: &'a Batch,
+        then: impl FnOnce(Index),
+    ) -> Option<Self> {
+        let entry = batch.as_entry();
+        if !engine.has_space_for(entry.len()) || !engine.admits_at_once() {
+            return None;
+        }
+
+        let batches = std::slice::from_ref(batch);
+        let durability = Durability::Memory;
+        let enter = Self::entrance(engine, batches, durability, then);
+        let mut preparation = None;
+        let accept = |lsn: Lsn| preparation = Some(enter(Index(lsn.0)));
+        engine.inner.wal.try_append_each_then(&[entry], accept).ok()?;
+
+        let preparation = preparation?;
+        Some(Self {
+            engine,
+            batches,
+            durability,
+            was_wal_full: false,
+            may_wait: false,
+            preparation,
+        })
+    }
 }
 
 impl<'a, B: Borrow<Batch>> PendingBatch<'a, B> {
@@ -42,6 +76,25 @@ impl<'a, B: Borrow<Batch>> PendingBatch<'a, B> {
         engine.check_space(entries)?;
         engine.admit()?;
 
+        let enter = Self::entrance(engine, batches, durability, then);
+        let mut preparation = None;
+        let (_, was_wal_full) =
+            engine.append_to_wal(entries, |last| preparation = Some(enter(last)))?;
+        let preparation = preparation.expect("the WAL has accepted the batch");
+        Ok(Self { engine, batches, durability, was_wal_full, may_wait: true, preparation })
+    }
+
+    /// Does the work that need not hold the WAL's lock, and returns the function that adds the
+    /// batches to the pipeline, given their last index.
+    ///
+    /// That must be called under the WAL's lock. The pipeline then stays in log order, and the
+    /// applier cannot reach an entry before its item exists.
+    fn entrance(
+        engine: &'a Engine,
+        batches: &'a [B],
+        durability: Durability,
+        then: impl FnOnce(Index),
+    ) -> impl FnOnce(Index) -> Preparation<'a, Arc<Memtable>> {
         let tree = &engine.inner.tree;
         let pipeline = engine.inner.committer.pipeline();
 
@@ -51,22 +104,16 @@ impl<'a, B: Borrow<Batch>> PendingBatch<'a, B> {
         let has_range = ops.any(|op| matches!(op.kind, OpKind::DeleteRange { .. }));
         let memtable = if has_range { None } else { tree.memtable_with_room() };
 
-        // The copies are made before the WAL is locked. A single batch needs no list for them.
-        let early = if durability == Durability::Memory { entries } else { &[] };
-        let mut copies = early.iter().map(|entry| entry.to_vec());
+        // A single batch needs no list for its copy.
+        let early = if durability == Durability::Memory { batches } else { &[] };
+        let mut copies = early.iter().map(|batch| batch.borrow().as_entry().to_vec());
         let early = copies.next().into_iter().chain(copies.collect::<Vec<_>>());
 
-        // The batch enters the pipeline under the WAL's lock. That keeps the pipeline in log order,
-        // and the applier cannot reach the entry before its item exists.
-        let mut preparation = None;
-        let (_, was_wal_full) = engine.append_to_wal(entries, |last| {
-            let first = Index(last.0 + 1 - entries.len() as u64);
+        move |last| {
+            let first = Index(last.0 + 1 - batches.len() as u64);
             then(first);
-            preparation =
-                Some(pipeline.add_batches((first, last), early, memtable, tree.applied()));
-        })?;
-        let preparation = preparation.expect("the WAL has accepted the batch");
-        Ok(Self { engine, batches, durability, was_wal_full, preparation })
+            pipeline.add_batches((first, last), early, memtable, tree.applied())
+        }
     }
 
     /// Returns the index of the batch, or that of the first one.
@@ -86,7 +133,7 @@ impl<'a, B: Borrow<Batch>> PendingBatch<'a, B> {
     ///
     /// If the store has stopped. The batch is then in the WAL, but could not be applied.
     pub fn finish(self) -> Result<Index> {
-        let Self { engine, batches, durability, was_wal_full, preparation } = self;
+        let Self { engine, batches, durability, was_wal_full, may_wait, preparation } = self;
         let first = preparation.first();
         let last = preparation.last();
         let is_early = durability == Durability::Memory;
@@ -101,8 +148,10 @@ impl<'a, B: Borrow<Batch>> PendingBatch<'a, B> {
         if was_wal_full {
             engine.make_room_in_wal();
         }
-        if is_early {
+        if is_early && may_wait {
             engine.apply_early(last)?;
+        } else if is_early {
+            engine.try_apply_early(last)?;
         }
         Ok(last)
     }

@@ -47,7 +47,7 @@ const ALL_PREPARED: u64 = u64::MAX;
 
 /// How often a thread checks for earlier entries before it sleeps. A put is prepared in a few
 /// microseconds, which is less than it takes to sleep and be woken.
-const SPINS_MAX: usize = if cfg!(models) { 1 } else { 200 };
+pub(crate) const SPINS_MAX: usize = if cfg!(models) { 1 } else { 200 };
 
 /// The entries on their way from the WAL to the applier. `M` is a handle of a memtable.
 pub(crate) struct Pipeline<M> {
@@ -157,13 +157,21 @@ impl<M: Clone> Pipeline<M> {
 
     /// Waits until no entry up to `index`, which must have been appended, is being prepared.
     pub(crate) fn wait_until_prepared(&self, index: Index) {
+        if !self.is_soon_prepared(index) {
+            drop(self.lock_when_prepared(index));
+        }
+    }
+
+    /// Like [`wait_until_prepared`](Self::wait_until_prepared), but returns false instead of
+    /// sleeping.
+    pub(crate) fn is_soon_prepared(&self, index: Index) -> bool {
         for _ in 0..SPINS_MAX {
             if self.is_prepared(index) {
-                return;
+                return true;
             }
             std::hint::spin_loop();
         }
-        drop(self.lock_when_prepared(index));
+        false
     }
 
     /// Removes the item of a durable entry, if it has one. Waits until that entry is prepared.

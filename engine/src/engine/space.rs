@@ -178,6 +178,14 @@ impl Engine {
         }
     }
 
+    /// Returns whether the disk has space for an entry of `len` bytes, without waiting for the
+    /// ballast or trying to free space.
+    pub(super) fn has_space_for(&self, len: usize) -> bool {
+        let _must_not_wait = strandline_disk::blocking::forbid();
+        self.reserve().is_none_or(|reserve| reserve.admit(len.max(ENTRY_GROWTH_MIN) as u64))
+            && self.has_room_for_segments(len)
+    }
+
     /// Returns whether there is room for `len` bytes of entries, if they need larger WAL segments
     /// than the present ones. Such segments take many times the size of the entries. The rule is
     /// `growth of the WAL + 2 * len <= spare space`, which leaves room to flush the entries.

@@ -6,6 +6,7 @@
 //! - [`work`] runs flushes and compactions, and `reclaim` decides when to flush early.
 //! - [`view`] and [`visible`] serve reads, with help from `dead_ranges`.
 //! - [`multi_get`] keeps the disk reads of many lookups in flight together.
+//! - `puts_since` tells whether a range has been written since an index.
 //! - [`scrub`] looks for latent corruption, and [`verify`] checks every file at once.
 //! - `salvage` lists the keys around corrupt blocks and missing tables.
 
@@ -14,6 +15,7 @@ mod estimate;
 pub(crate) mod ingest;
 pub(crate) mod lsm;
 pub(crate) mod multi_get;
+mod puts_since;
 mod reclaim;
 mod salvage;
 pub(crate) mod scrub;

@@ -21,7 +21,7 @@ use crate::tree::dead_ranges::DeadRanges;
 use crate::tree::visible::{Step, Visible};
 use crate::types::key::full_key;
 use crate::types::key::{CellKind, Found, FullRange};
-use crate::types::keyspace::Keyspaces;
+use crate::types::keyspace::{KeyspaceName, Keyspaces};
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::{Index, KeyspaceId, Pair, Range, Read, Result, ScanItem, Value, Wanted};
 
@@ -356,6 +356,16 @@ impl View {
     /// Returns the name of a keyspace that exists or was dropped, as of the view's index.
     pub fn keyspace_name(&self, keyspace: KeyspaceId) -> Option<&str> {
         self.state.keyspaces.get(keyspace).map(|keyspace| keyspace.name.as_str())
+    }
+
+    /// Returns the names that a keyspace has had from `index` up to the view's index, oldest first.
+    /// It is `None` if the keyspace was never created, or has been renamed 1,024 times since.
+    pub fn keyspace_names_since(
+        &self,
+        keyspace: KeyspaceId,
+        index: Index,
+    ) -> Option<impl Iterator<Item = KeyspaceName<'_>> + Clone> {
+        self.state.keyspaces.get(keyspace)?.names_since(index)
     }
 
     /// Lists the keyspaces as of the view's index, in order of their numbers.

@@ -56,6 +56,15 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
     Err(Error::InvalidOption { reason })
 }
 
+/// A name that a keyspace has or had.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyspaceName<'a> {
+    /// The name, without attributes.
+    pub name: &'a str,
+    /// The index of the entry that gave the keyspace its next name, if there is one.
+    pub replaced: Option<Index>,
+}
+
 /// A live or dropped keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Keyspace {
@@ -77,6 +86,19 @@ impl Keyspace {
         let position = self.former.partition_point(|(replaced, _)| *replaced <= index);
         let name = self.former.get(position).map_or(&self.name, |(_, name)| name);
         (position > 0 || self.former.len() < FORMER_NAMES_MAX).then_some(name.as_str())
+    }
+
+    /// Returns its names from the one after the entry at `index` on, unless that may have been
+    /// forgotten.
+    pub(crate) fn names_since(
+        &self,
+        index: Index,
+    ) -> Option<impl Iterator<Item = KeyspaceName<'_>> + Clone> {
+        self.name_at(index)?;
+        let position = self.former.partition_point(|(replaced, _)| *replaced <= index);
+        let former = self.former[position..].iter().map(|(replaced, name)| (Some(*replaced), name));
+        let all = former.chain([(None, &self.name)]);
+        Some(all.map(|(replaced, name)| KeyspaceName { name: bare(name), replaced }))
     }
 
     /// If the rows of a bulk load were staged in this keyspace, returns the index of the entry that

@@ -851,8 +851,10 @@ impl CompletionSink for Signal {
 /// Returns the conditions that the replicas check before they apply `write`.
 fn proof_of<'a>(write: &'a Write, engine: &engine::Engine) -> Cow<'a, [u8]> {
     let mut proof = Cow::from(write.reads.as_ref().map_or(&[][..], |reads| &reads.proof));
-    for binding in write.bindings.iter().filter(|binding| !binding.is_name_reused(engine)) {
-        add_name(proof.to_mut(), binding.key());
+    for binding in write.bindings.iter() {
+        for name in binding.names(&engine.view()) {
+            add_name(proof.to_mut(), name);
+        }
     }
     proof
 }

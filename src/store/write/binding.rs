@@ -2,96 +2,122 @@
 //!
 //! A handle knows its keyspace by number. After `swap_keyspaces`, or two renamings with the same
 //! effect, it would go on using data that the program is about to drop. So a handle is *stale* while
-//! the name under which it was opened belongs to another keyspace. There are two exceptions:
+//! another keyspace has a name that its own has *lost* since it was opened. There are three
+//! exceptions:
 //!
 //! - If that keyspace was created under the name, the handle's own has only been renamed, and
 //!   nothing was moved into its place. The handle stays with its data.
+//! - If its keyspace has returned to a name, as after a second swap, the names in between do not
+//!   count.
 //! - A handle of a dropped keyspace reports the drop instead.
 //!
 //! A read checks this in the state that it reads, and a write when it takes its place in the log.
-//! A node may not have applied a swap yet, so a replicated write also carries its names, and every
-//! replica checks them (see `proof`).
+//! The write of a transaction also checks the handles through which that has read. A node may not
+//! have applied a swap yet, so a replicated write carries its names, and every replica checks them
+//! (see `proof`).
 
-use std::sync::Arc;
+use strandline_engine::{Engine, Index, KeyspaceId, KeyspaceName, Read, View};
 
-use strandline_engine::{Engine, Index, KeyspaceId, Read, View};
-
+use crate::keys::layout::Layout;
 use crate::{Error, Result};
 
-/// The name under which a handle has found its keyspace.
-#[derive(Debug)]
+/// The moment at which a handle has found its keyspace. The catalogue knows the name that it had
+/// then, so a write can copy this without touching memory that other threads share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Binding {
     keyspace: KeyspaceId,
-    name: String,
-    /// An index at which the keyspace had this name, or 0 if none is known.
+    /// An index at which the keyspace had the handle's name.
     opened: Index,
 }
 
 impl Binding {
-    /// Returns `None` for the default keyspace, which cannot be replaced.
-    pub(crate) fn new(engine: &Engine, keyspace: KeyspaceId, name: &str) -> Option<Arc<Self>> {
-        (keyspace != KeyspaceId::DEFAULT).then(|| {
-            // The name may have moved since the caller looked it up.
-            let view = engine.view();
-            let opened =
-                if view.keyspace(name) == Some(keyspace) { view.index() } else { Index(0) };
-            Arc::new(Self { keyspace, name: name.into(), opened })
-        })
-    }
-
-    pub(crate) fn key(&self) -> (KeyspaceId, &str) {
-        (self.keyspace, &self.name)
-    }
-
-    /// Fails if the handle is stale in the latest state of `engine`.
-    pub(crate) fn check(&self, engine: &Engine) -> Result<()> {
-        if engine.keyspace(&self.name) == Some(self.keyspace) {
-            return Ok(());
+    /// Returns `None` for the default keyspace, which cannot be replaced, and for a keyspace that
+    /// was not found by its name.
+    pub(crate) fn new(engine: &Engine, keyspace: KeyspaceId, name: &str) -> Option<Self> {
+        if keyspace == KeyspaceId::DEFAULT {
+            return None;
         }
-        self.check_in(engine, &engine.view())
+        let view = engine.view();
+        if view.keyspace(name) == Some(keyspace) {
+            return Some(Self { keyspace, opened: view.index() });
+        }
+
+        // The name has moved since the caller looked it up.
+        let Some(names) = view.keyspace_names_since(keyspace, Index(0)) else {
+            return Some(Self { keyspace, opened: Index(0) });
+        };
+        let replaced = names.filter(|had| had.name == name).last()?.replaced;
+        Some(Self { keyspace, opened: replaced.map_or(view.index(), before) })
     }
 
     /// Fails if the handle is stale in `view`. It never is in a view from before its opening.
-    pub(crate) fn check_in(&self, engine: &Engine, view: &View) -> Result<()> {
-        let is_replacement = |holder| holder != self.keyspace && !self.was_created(engine, holder);
-        if view.index() > self.opened
-            && view.keyspace(&self.name).is_some_and(is_replacement)
-            && view.has_keyspace(self.keyspace)
-        {
-            return Err(Error::KeyspaceReplaced { name: self.name.clone() });
+    pub(crate) fn check(self, view: &View) -> Result<()> {
+        if view.index() <= self.opened || !view.has_keyspace(self.keyspace) {
+            return Ok(());
         }
-        Ok(())
+
+        // After so many renamings that its name is forgotten, the handle counts as stale.
+        let Some(names) = view.keyspace_names_since(self.keyspace, self.opened) else {
+            let stored = view.keyspace_name(self.keyspace).unwrap_or_default();
+            return Err(Error::KeyspaceReplaced { name: Layout::decode(stored).name().into() });
+        };
+        let is_replaced = |lost: &KeyspaceName<'_>| {
+            view.keyspace(lost.name).is_some_and(|holder| !was_created(view, holder, *lost))
+        };
+        let current = names.clone().last().map(|current| current.name);
+        match names.take_while(|had| Some(had.name) != current).find(is_replaced) {
+            Some(lost) => Err(Error::KeyspaceReplaced { name: lost.name.into() }),
+            None => Ok(()),
+        }
     }
 
-    /// Returns whether the name now belongs to a keyspace that was created under it. The replicas
-    /// cannot tell that from a replacement, so they are not asked to check such a name.
+    /// Returns the names that no other keyspace may have when the replicas apply a write, as far as
+    /// `view` knows them. The replicas cannot tell a replacement from a keyspace that was created
+    /// under a name, so they are not asked to check a name that has been reused in that way.
     #[cfg(feature = "replicated")]
-    pub(crate) fn is_name_reused(&self, engine: &Engine) -> bool {
-        let holder = engine.keyspace(&self.name).filter(|holder| *holder != self.keyspace);
-        holder.is_some_and(|holder| self.was_created(engine, holder))
-    }
-
-    /// Returns whether `other` was created under this name after the handle was opened.
-    fn was_created(&self, engine: &Engine, other: KeyspaceId) -> bool {
-        // For an index before its creation, the engine returns the first name of a keyspace. One
-        // that existed at `opened` cannot have had this name then.
-        let then = engine.keyspace_name_at(other, self.opened);
-        then.is_some_and(|stored| stored.split('\0').next() == Some(&self.name))
+    pub(crate) fn names(self, view: &View) -> impl Iterator<Item = (KeyspaceId, &str)> {
+        let names = view.keyspace_names_since(self.keyspace, self.opened);
+        let current = names.clone().and_then(Iterator::last).map(|current| current.name);
+        let lost = names.into_iter().flatten().take_while(move |had| Some(had.name) != current);
+        let is_reused = |lost: &KeyspaceName<'_>| {
+            view.keyspace(lost.name).is_some_and(|holder| was_created(view, holder, *lost))
+        };
+        let checked = lost.filter(move |lost| !is_reused(lost)).map(|lost| lost.name);
+        checked.chain(current).map(move |name| (self.keyspace, name))
     }
 }
 
-/// The bindings of the handles through which a write was made, sorted and without repetitions.
+fn before(index: Index) -> Index {
+    Index(index.0 - 1)
+}
+
+/// Returns whether `holder` was created under a name after another keyspace had `lost` it.
+fn was_created(view: &View, holder: KeyspaceId, lost: KeyspaceName<'_>) -> bool {
+    // For an index before its creation, the engine begins with the first name of a keyspace. One
+    // that existed before the name was lost cannot have had it then.
+    let names = lost.replaced.and_then(|index| view.keyspace_names_since(holder, before(index)));
+    names.and_then(|mut names| names.next()).is_some_and(|then| then.name == lost.name)
+}
+
+/// The bindings of the handles that a write has used, without repetitions.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Bindings(Vec<Arc<Binding>>);
+pub(crate) struct Bindings {
+    /// Most writes use one handle, and so allocate nothing.
+    first: Option<Binding>,
+    /// Sorted.
+    others: Vec<Binding>,
+}
 
 impl Bindings {
-    pub(crate) fn insert(&mut self, binding: &Arc<Binding>) {
-        if let Err(position) = self.0.binary_search_by(|known| known.key().cmp(&binding.key())) {
-            self.0.insert(position, Arc::clone(binding));
+    pub(crate) fn insert(&mut self, binding: Binding) {
+        if *self.first.get_or_insert(binding) != binding
+            && let Err(position) = self.others.binary_search(&binding)
+        {
+            self.others.insert(position, binding);
         }
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Binding> {
-        self.0.iter().map(Arc::as_ref)
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Binding> {
+        self.first.iter().chain(&self.others).copied()
     }
 }

@@ -14,6 +14,11 @@
 //! transaction takes that lock twice, and the thread that appends must not queue behind them all.
 //! The history therefore keeps some writes that nobody needs, and asks only now and then.
 //!
+//! A transaction is normally compared with each write after its snapshot. If n are open at once,
+//! that takes n² / 2 comparisons. The history therefore counts the work of long comparisons. Once
+//! that would have paid for it, it adds its writes to an [index](super::last_writes). A store with
+//! short transactions, or with a rare long one, never builds the index.
+//!
 //! Its memory is bounded, so it may have forgotten writes that a slow transaction needs. That
 //! transaction then starts a [`Watch`], which checks each further write just before the history
 //! forgets it. It also repeats its reads in a new view, which covers the writes that were forgotten
@@ -33,6 +38,7 @@ use strandline_disk::canary;
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceCommand, KeyspaceId, Op, OpKind, Read};
 
+use super::last_writes::LastWrites;
 use super::{Action, Write, command_of};
 use crate::keys::range::Bounds;
 
@@ -50,6 +56,18 @@ const WRITE_OVERHEAD: usize = 256;
 /// It copies them, so beyond these limits it is cheaper to wait.
 const PENDING_MAX: usize = 256;
 const PENDING_SIZE_MAX: usize = 256 << 10;
+
+/// The costs of comparing a transaction with one key of a write, and of adding one key to the index.
+/// Their unit is the cost of a write that the filters rule out.
+const COMPARISON_COST: usize = 8;
+const INDEXING_COST: usize = 512;
+
+/// A comparison with at most this many writes does not count towards building the index.
+const SHORT_COMPARISON_MAX: usize = 64;
+
+/// No index is built for more keys and ranges than this. Each takes about 150 bytes there, besides
+/// two copies of the key, and the index may have as many forgotten ones.
+const INDEXED_KEYS_MAX: usize = 128 << 10;
 
 /// 2^64 divided by the golden ratio.
 const FIBONACCI: u64 = 0x9E37_79B9_7F4A_7C15;
@@ -133,12 +151,16 @@ impl WriteSet {
 
     /// Returns the keys as ranges.
     pub(crate) fn to_set(&self) -> ReadSet {
-        ReadSet::new(self.keys.ops().map(|op| match op.kind {
+        ReadSet::new(self.ranges())
+    }
+
+    fn ranges(&self) -> impl Iterator<Item = (KeyspaceId, Bounds)> {
+        self.keys.ops().map(|op| match op.kind {
             OpKind::DeleteRange { end } => {
                 (op.keyspace, Bounds { start: op.key.to_vec(), end: end.map(<[u8]>::to_vec) })
             }
             _ => (op.keyspace, Bounds::of_key(op.key)),
-        }))
+        })
     }
 }
 
@@ -345,6 +367,23 @@ pub(crate) struct History {
     /// An earlier result of [`Snapshots::oldest`]. No transaction needs the writes up to it.
     unneeded: u64,
     watches: Vec<Weak<Watch>>,
+    /// The number of keys and ranges in `writes`.
+    keys: usize,
+    index: Index,
+}
+
+/// The index of the older writes of a [`History`].
+#[derive(Default)]
+struct Index {
+    /// Has the writes up to `last` that are not forgotten, and some that are.
+    writes: LastWrites,
+    last: u64,
+    /// The number of keys and ranges in those of its writes that are not forgotten.
+    keys: usize,
+    /// The same for those that are.
+    forgotten_keys: usize,
+    /// The cost of the long comparisons since it was last brought up to date.
+    missed_savings: usize,
 }
 
 impl History {
@@ -366,6 +405,7 @@ impl History {
     ) -> Option<WriteSet> {
         assert!(sequence > self.last(), "writes are recorded in log order");
         self.size += write_set.size();
+        self.keys += write_set.keys.len();
         self.writes.push_back((sequence, write_set));
 
         if self.size > SIZE_MIN && self.writes[0].0 > self.unneeded {
@@ -381,6 +421,8 @@ impl History {
                 watch.upgrade().inspect(|watch| watch.check(*sequence, write_set)).is_some()
             });
             self.size -= write_set.size();
+            self.keys -= write_set.keys.len();
+            self.index.forget(*sequence, write_set);
             self.forgotten = *sequence;
             last = self.writes.pop_front();
         }
@@ -388,11 +430,39 @@ impl History {
         last.map(|(_, write_set)| write_set)
     }
 
-    /// Returns the last write after `snapshot` that has changed something in `reads`, among those
-    /// that are not forgotten.
-    pub(crate) fn conflict(&self, snapshot: u64, reads: &ReadSet) -> Option<u64> {
-        let found = self.after(snapshot).find(|(_, write_set)| reads.intersects(write_set));
-        found.map(|(sequence, _)| *sequence)
+    /// Returns the last write after `snapshot` that has changed something in `reads`. It may miss
+    /// those that are forgotten.
+    pub(crate) fn conflict(&mut self, snapshot: u64, reads: &ReadSet) -> Option<u64> {
+        let mut compared = 0;
+        let mut cost = 0;
+        let found = self.after(snapshot.max(self.index.last)).find(|(_, write_set)| {
+            let is_suspect = reads.may_intersect(write_set);
+            compared += 1;
+            cost += if is_suspect { COMPARISON_COST * write_set.keys.len() } else { 1 };
+            is_suspect && reads.intersects(write_set)
+        });
+        let found = found.map(|(sequence, _)| *sequence);
+        let found = found.or_else(|| self.index.conflict(snapshot, reads));
+
+        if compared > SHORT_COMPARISON_MAX && self.keys <= INDEXED_KEYS_MAX {
+            self.index.missed_savings += cost;
+            if self.index.missed_savings / INDEXING_COST >= self.keys - self.index.keys {
+                self.update_index();
+            }
+        }
+        found
+    }
+
+    fn update_index(&mut self) {
+        let first = self.writes.partition_point(|(sequence, _)| *sequence <= self.index.last);
+        for (sequence, write_set) in self.writes.range(first..) {
+            for (keyspace, bounds) in write_set.ranges() {
+                self.index.writes.insert(keyspace, bounds, *sequence);
+            }
+        }
+        self.index.last = self.last();
+        self.index.keys = self.keys;
+        self.index.missed_savings = 0;
     }
 
     /// Returns the sequence number of the last write that is forgotten.
@@ -433,6 +503,28 @@ impl History {
     /// Iterates over the writes after `sequence`, newest first.
     fn after(&self, sequence: u64) -> impl Iterator<Item = &(u64, WriteSet)> {
         self.writes.iter().rev().take_while(move |(later, _)| *later > sequence)
+    }
+}
+
+impl Index {
+    fn conflict(&self, snapshot: u64, reads: &ReadSet) -> Option<u64> {
+        if snapshot >= self.last {
+            return None;
+        }
+        let written = reads.ranges.iter().map(|(id, bounds)| self.writes.last_in(*id, bounds));
+        written.flatten().max().filter(|sequence| *sequence > snapshot)
+    }
+
+    /// Notes that the history forgets a write. The index cannot remove single writes, so it is
+    /// discarded once most of it is forgotten.
+    fn forget(&mut self, sequence: u64, write_set: &WriteSet) {
+        if sequence <= self.last {
+            self.keys -= write_set.keys.len();
+            self.forgotten_keys += write_set.keys.len();
+            if self.forgotten_keys > self.keys {
+                *self = Self::default();
+            }
+        }
     }
 }
 
@@ -478,6 +570,32 @@ mod tests {
         snapshots.end(500);
         history.record(1001, deletion(b"key"), || snapshots.oldest(1000));
         assert!(history.size <= SIZE_MIN);
+    }
+
+    #[test]
+    fn many_open_transactions_are_each_compared_with_few_writes() {
+        const COUNT: u64 = 5000;
+        let key = |number: u64| format!("{number:05}").into_bytes();
+        let scan = |number: u64| {
+            let bounds = Bounds { start: key(number), end: Some(key(number + 1)) };
+            ReadSet::new([(KeyspaceId::DEFAULT, bounds)].into_iter())
+        };
+
+        let mut history = History::default();
+        for number in 1..=COUNT {
+            assert_eq!(history.conflict(0, &scan(number)), None);
+            history.record(number, deletion(&key(number)), || 0);
+            assert!(history.after(history.index.last).count() < 4 * SHORT_COMPARISON_MAX);
+        }
+        for number in 1..=COUNT {
+            assert_eq!(history.conflict(number - 1, &scan(number)), Some(number));
+            assert_eq!(history.conflict(number, &scan(number)), None);
+        }
+
+        // The index goes when the transactions end, and the remaining writes are still found.
+        history.record(COUNT + 1, deletion(b"key"), || COUNT);
+        assert_eq!(history.index.last, 0);
+        assert_eq!(history.conflict(COUNT - 1, &scan(COUNT)), Some(COUNT));
     }
 
     #[test]

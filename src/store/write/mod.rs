@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`writer`] | orders and validates all writes, and appends them to the log |
 //! | [`history`] | the keys of recent writes, against which transactions are validated |
+//! | `last_writes` | an index of those keys, for the time in which many transactions are open |
 //! | [`binding`] | detects a handle whose keyspace has been replaced |
 //! | [`groups`] | lets one thread commit the small writes of several |
 //! | [`key_locks`] | the locks on keys, with a time limit, that keep a transaction from starving |
@@ -34,6 +35,7 @@ pub(crate) mod groups;
 pub(crate) mod history;
 pub(crate) mod ingestion_space;
 pub(crate) mod key_locks;
+mod last_writes;
 mod local_commands;
 pub(crate) mod waiting;
 pub(crate) mod writer;
@@ -114,7 +116,7 @@ pub(crate) struct Reads {
 
 impl Reads {
     /// Returns a write that is known to have changed what was read.
-    pub(crate) fn conflict_in(&self, history: &History) -> Option<u64> {
+    pub(crate) fn conflict_in(&self, history: &mut History) -> Option<u64> {
         history.conflict(self.sequence, &self.set).or_else(|| self.watch.get()?.conflict())
     }
 

@@ -170,6 +170,32 @@ fn an_ingestion_conflicts_with_a_later_write_to_a_range_that_it_deletes() {
 }
 
 #[test]
+fn an_ingestion_does_not_delete_a_later_put_of_an_equal_value() {
+    let (place, db) = open();
+    let other = place.elsewhere(&db);
+    for index in [db.keyspace("plain").unwrap(), db.expiring_keyspace("expiring").unwrap()] {
+        for is_compacted in [false, true] {
+            index.put("bob", "same").unwrap();
+            let mut ingestion = db.ingest();
+            ingestion.delete_range(&index, ..).unwrap();
+            other.keyspace(index.name()).unwrap().put("bob", "same").unwrap();
+
+            if is_compacted {
+                // These keys also make the writer forget which keys the earlier writes had.
+                let mut batch = db.batch();
+                for _ in 0..=128 {
+                    batch.delete(&db, vec![0; strandline::KEY_LEN_MAX]).unwrap();
+                }
+                batch.commit().unwrap();
+                index.compact_range(..).unwrap();
+            }
+            assert!(matches!(ingestion.commit(), Err(Error::Conflict)));
+            assert_eq!(keys(index.iter()), "bob");
+        }
+    }
+}
+
+#[test]
 fn the_deletion_of_expired_keys_does_not_fail_an_ingestion() {
     let (_place, db) = open();
     let cache: Keyspace = db.expiring_keyspace("cache").unwrap();

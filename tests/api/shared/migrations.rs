@@ -113,6 +113,10 @@ fn a_handle_fails_once_another_keyspace_is_moved_into_its_place() {
         batch.put(&kept, "bob", "").unwrap();
         let mut tx = db.transaction();
         tx.put(&kept, "bob", "").unwrap();
+        let [mut getter, mut scanner, reader] = [(); 3].map(|()| db.transaction());
+        getter.get(&kept, "ada").and_then(|_| getter.put(&db, "copy", "")).unwrap();
+        scanner.iter(&kept).try_count().and_then(|_| scanner.put(&db, "count", "")).unwrap();
+        reader.get(&kept, "ada").unwrap();
         let [small, large] = [1, 1 << 20].map(|len| {
             let mut ingestion = db.ingest();
             ingestion.put(&kept, "bob", vec![7; len]).map(|()| ingestion).unwrap()
@@ -124,6 +128,8 @@ fn a_handle_fails_once_another_keyspace_is_moved_into_its_place() {
             block_on(kept.delete_async("ada")),
             batch.commit().map(drop),
             tx.commit().map(drop),
+            getter.commit().map(drop),
+            scanner.commit().map(drop),
             small.commit().map(drop),
             large.commit().map(drop),
             kept.get("ada").map(drop),
@@ -143,6 +149,7 @@ fn a_handle_fails_once_another_keyspace_is_moved_into_its_place() {
             assert!(is_stale, "case {case}: {outcome:?}");
         }
 
+        reader.commit().unwrap();
         let users = db.keyspace("users").unwrap();
         assert_eq!(before.get(&kept, "ada").unwrap().unwrap(), "old");
         assert_eq!(before.get(&users, "ada").unwrap().unwrap(), "new");
@@ -165,6 +172,26 @@ fn a_handle_that_was_opened_between_two_swaps_fails_after_the_second() {
     for handle in handles {
         assert!(matches!(handle.put("key", ""), Err(Error::KeyspaceReplaced { .. })));
     }
+}
+
+#[test]
+fn a_handle_fails_when_its_keyspace_is_renamed_and_then_swapped() {
+    let (place, db) = open();
+    let other = place.elsewhere(&db);
+    let kept = db.keyspace("draft").unwrap();
+    db.keyspace("standby").unwrap();
+    db.rename_keyspace("draft", "live").unwrap();
+    db.keyspace("draft").unwrap();
+    kept.put("key", "renamed").unwrap();
+
+    other.swap_keyspaces("live", "standby").unwrap();
+    for outcome in [kept.put("key", "swapped"), kept.get("key").map(drop)] {
+        assert!(matches!(outcome, Err(Error::KeyspaceReplaced { name }) if name == "live"));
+    }
+
+    db.swap_keyspaces("live", "standby").unwrap();
+    assert_eq!(kept.get("key").unwrap().unwrap(), "renamed");
+    kept.put("key", "returned").unwrap();
 }
 
 #[test]

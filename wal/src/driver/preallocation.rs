@@ -121,13 +121,20 @@ impl Shared {
     }
 
     /// Accepts `append`, or returns `None` if that would mean waiting for another thread or the
-    /// disk.
-    pub(crate) fn try_append(&self, mut append: Append<'_>) -> Result<Option<Lsn>> {
+    /// disk. `then` is as for [`append`](Self::append).
+    pub(crate) fn try_append(
+        &self,
+        mut append: Append<'_>,
+        then: impl FnOnce(Lsn),
+    ) -> Result<Option<Lsn>> {
         let mut rounds = 0;
         loop {
             let mut state = self.lock();
             match state.core.append(&mut append) {
-                Ok(lsn) => return Ok(Some(lsn)),
+                Ok(lsn) => {
+                    then(lsn);
+                    return Ok(Some(lsn));
+                }
                 Err(Refused::Error(error)) => return Err(error),
                 Err(Refused::Backpressure) => return Ok(None),
                 Err(Refused::NoSegment) => state.notify_worker(),

@@ -337,7 +337,7 @@ impl Wal {
     ///
     /// As for [`append`](Wal::append).
     pub fn try_append_all(&self, payloads: &[&[u8]]) -> Result<Option<Lsn>> {
-        self.shared.try_append(self.frame(payloads, Atomicity::Batch)?)
+        self.shared.try_append(self.frame(payloads, Atomicity::Batch)?, |_| ())
     }
 
     /// Like [`try_append_all`](Wal::try_append_all), for independent records as in
@@ -347,7 +347,21 @@ impl Wal {
     ///
     /// As for [`append`](Wal::append).
     pub fn try_append_each(&self, payloads: &[&[u8]]) -> Result<Option<Lsn>> {
-        self.shared.try_append(self.frame(payloads, Atomicity::Record)?)
+        self.try_append_each_then(payloads, |_| ())
+    }
+
+    /// Like [`try_append_each`](Wal::try_append_each), but calls `then` as
+    /// [`append_each`](Wal::append_each) does if the records are accepted.
+    ///
+    /// # Errors
+    ///
+    /// As for [`append`](Wal::append).
+    pub fn try_append_each_then(
+        &self,
+        payloads: &[&[u8]],
+        then: impl FnOnce(Lsn),
+    ) -> Result<Option<Lsn>> {
+        self.shared.try_append(self.frame(payloads, Atomicity::Record)?, then)
     }
 
     /// Whether [`try_append_all`](Wal::try_append_all) would find segments for `count` records of

@@ -109,6 +109,9 @@ const COMPARED_WRITES_MAX: u64 = 256;
 /// A larger write commits alone. It would gain little from a group, and delay the other members.
 const GROUPED_SIZE_MAX: usize = 4 << 10;
 
+/// A larger async write is left to the queue, because copying it would hold up the executor.
+const INLINE_SIZE_MAX: usize = 64 << 10;
+
 /// Every leader of synced writes goes on to compete for the WAL while it waits for the disk, so few
 /// and large groups are best. One leader can append while the other inserts its rows.
 const SYNCED_LIMITS: Limits = Limits { permits: 2, group_len_max: 16 };
@@ -247,14 +250,14 @@ impl Writer {
 
     /// Fails if a handle is stale in `view`, or without one in the latest state of this node.
     #[inline]
-    pub(crate) fn check_binding(&self, binding: &Binding, view: Option<&View>) -> Result<()> {
+    pub(crate) fn check_binding(&self, binding: Binding, view: Option<&View>) -> Result<()> {
         // This spares each read and write a lookup of the name.
         if !self.may_have_renamed.load(Ordering::Acquire) {
             return Ok(());
         }
         match view {
-            Some(view) => binding.check_in(&self.engine, view),
-            None => binding.check(&self.engine),
+            Some(view) => binding.check(view),
+            None => binding.check(&self.engine.view()),
         }
     }
 
@@ -385,6 +388,14 @@ impl Writer {
         (is_plain.then(|| self.shared()), (!is_plain).then(|| self.exclusive()))
     }
 
+    /// Like [`lock_order`](Self::lock_order), but does not wait. Its holder may wait for the disk.
+    fn try_lock_order(&self, is_plain: bool) -> Option<impl Sized> {
+        if is_plain {
+            return Some((Some(self.order.try_read().ok()?), None));
+        }
+        Some((None, Some(self.order.try_write().ok()?)))
+    }
+
     pub(crate) fn check_keyspace(&self, keyspace: KeyspaceId) -> Result<()> {
         if keyspace == KeyspaceId::DEFAULT || self.engine.has_keyspace(keyspace) {
             return Ok(());
@@ -437,10 +448,7 @@ impl Writer {
             // raise new obstacles, so validation then starts again.
             drop((order, permit));
             match obstacle {
-                Obstacle::Conflict(other) => {
-                    let wait_for = (on_conflict == OnConflict::Wait).then_some(other);
-                    return Ok(Appended::Conflict { wait_for });
-                }
+                Obstacle::Conflict(other) => return Ok(conflict(&write, other)),
                 Obstacle::OlderThanHistory => {
                     // A change that this finds is in a view, and so is visible already.
                     if !self.read_again(write.reads.as_ref().expect("it is a transaction"))? {
@@ -464,6 +472,39 @@ impl Writer {
                 Obstacle::Invalid(error) => return Err(error),
             }
         }
+    }
+
+    /// Like [`append`](Self::append) for a small unsynced batch of a local store, but never waits
+    /// for a sync, a stall or a key lock. Returns `None`, and has changed nothing, for any other
+    /// write, and for one that would wait or fail.
+    pub(crate) fn try_append(&self, write: &Arc<Write>) -> Option<Appended> {
+        let (Log::Local(journal), Some(batch)) = (&self.log, write.batch()) else { return None };
+        if batch.is_empty() {
+            return self.confirm_reads(Arc::clone(write)).ok();
+        }
+        if write.durability == Durability::Disk || write.size() > INLINE_SIZE_MAX {
+            return None;
+        }
+
+        let write_set = WriteSet::of(write);
+        let credits = orphans::credits_of(write);
+        let order = self.try_lock_order(write.reads.is_none())?;
+        match self.validate(write, &write_set, Claims::Respect) {
+            Ok(()) => {}
+            Err(Obstacle::Conflict(other)) => return Some(conflict(write, other)),
+            Err(_) => return None,
+        }
+
+        let mut _forgotten = None;
+        let pending = self.engine.try_append_batch(batch, |index| {
+            _forgotten = self.record(&mut lock(&self.history), index.0, write_set, credits);
+        })?;
+        drop(order);
+
+        // This fails only if the store has stopped, which `finish` reports.
+        let index = pending.index();
+        let _ = self.prepare(journal, pending, &[batch], write.durability);
+        Some(Appended::Local(index, Arc::clone(write)))
     }
 
     /// Decides whether a write may take the next place in the log. These are all rules of
@@ -514,7 +555,7 @@ impl Writer {
 
     /// Compares the reads of a transaction with the writes after its snapshot.
     fn check_history(&self, reads: &Reads) -> Result<(), Obstacle> {
-        let history = lock(&self.history);
+        let mut history = lock(&self.history);
 
         // The replicas compare the reads by value, so this check only saves a round trip.
         if self.log.is_replicated() {
@@ -522,7 +563,7 @@ impl Writer {
             return history.conflict(after, &reads.set).map(Obstacle::Conflict).map_or(Ok(()), Err);
         }
 
-        if let Some(other) = reads.conflict_in(&history) {
+        if let Some(other) = reads.conflict_in(&mut history) {
             return Err(Obstacle::Conflict(other));
         }
         if reads.is_older_than(&history) { Err(Obstacle::OlderThanHistory) } else { Ok(()) }
@@ -733,6 +774,12 @@ impl Drop for Writer {
         self.close_seen_expired();
         self.log.close_journal(&self.engine);
     }
+}
+
+/// Returns the outcome of a transaction that conflicts with the write at the sequence number `other`.
+fn conflict(write: &Write, other: u64) -> Appended {
+    let waits = write.reads.as_ref().is_some_and(|reads| reads.on_conflict == OnConflict::Wait);
+    Appended::Conflict { wait_for: waits.then_some(other) }
 }
 
 /// Returns whether a write changes the *catalogue*, which is the engine's list of keyspaces. An
