@@ -108,7 +108,7 @@ pub use error::{CommandError, Error, Holder, Result, StorageError};
 pub use handles::async_iter::AsyncIter;
 pub use handles::batch::Batch;
 pub use handles::cursor::Cursor;
-pub use handles::iter::Iter;
+pub use handles::iter::{Iter, Keys};
 pub use handles::keyspace::Keyspace;
 pub use handles::snapshot::Snapshot;
 pub use handles::transaction::Transaction;

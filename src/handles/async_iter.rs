@@ -1,24 +1,22 @@
 //! The async iterator.
 //!
-//! It drives the same `Scan` as a blocking iterator, but that scan never reads the store itself. An
-//! `AsyncScan` supplies each stored row before the step that needs it. Rows that were read ahead
-//! are thus not yet part of the `Scan`, and do not count as read in a transaction.
+//! It drives the same `Scan` as a blocking iterator, but that scan pauses instead of waiting for the
+//! disk, and an `AsyncScan` then reads ahead for it. A row counts as read in a transaction only once
+//! the `Scan` has moved to it.
 
 use std::future::poll_fn;
 use std::marker::PhantomData;
-use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use futures_core::{FusedStream, Stream};
+use strandline_engine::{Direction, ScanStep};
 
-use super::iter::Scan;
-use crate::keys::layout::Layout;
-use crate::keys::overlay::{Content, Row};
-use crate::keys::range::Bounds;
+use super::scan::Scan;
+use crate::keys::merge::spend;
 use crate::store::Store;
-use crate::store::async_scan::{AsyncScan, Budget};
+use crate::store::async_scan::AsyncScan;
 use crate::{Bytes, KeyType, Result, ValueType};
 
 /// Like an [`Iter`](crate::Iter), but does not block on the disk, on any runtime. Call
@@ -54,64 +52,40 @@ use crate::{Bytes, KeyType, Result, ValueType};
 pub struct AsyncIter<K = Bytes, V = Bytes> {
     /// `None` once the iterator has ended. An error is its only item.
     rows: Option<Result<Rows>>,
-    layout: Arc<Layout>,
     types: PhantomData<fn() -> (K, V)>,
 }
 
 type Next<T> = Poll<Option<Result<T>>>;
 
-/// A scan, and the source of its stored rows.
+/// A scan, and the means by which it waits.
 struct Rows {
     scan: Scan,
-    stored: AsyncScan,
-    budget: Budget,
-    /// The last range of a transaction's deletions that has hidden a row since one was supplied.
-    hidden_by: Option<Bounds>,
+    direction: Direction,
+    waiting: AsyncScan,
 }
 
 impl Rows {
-    /// Returns the next key that has not expired.
-    fn poll_step(
-        &mut self,
-        context: &mut Context<'_>,
-        layout: &Layout,
-    ) -> Poll<Result<Option<Row>>> {
-        self.stored.store().lifecycle().check()?;
-        let direction = self.stored.direction();
+    /// Moves to the next key that has not expired, and returns whether there is one.
+    #[inline]
+    fn poll_advance(&mut self, context: &mut Context<'_>) -> Poll<Result<bool>> {
+        let Self { scan, direction, waiting } = self;
+        scan.check_open()?;
         loop {
-            ready!(self.budget.poll_renew(context));
-            let supplied = ready!(self.poll_supply(context));
-            let row = supplied.and_then(|()| Ok(self.scan.merge.step(direction)?));
-            if let Ok(Some(row)) = &row {
-                self.budget.spend_on(row);
-            }
-
-            if let ControlFlow::Break(row) = self.scan.accept(layout, direction, row)? {
-                return Poll::Ready(Ok(row));
+            let budget = ready!(waiting.poll_budget(context, &mut scan.merge));
+            let budget = budget.map_err(|error| scan.fail(*direction, error))?;
+            match scan.step(*direction, budget)? {
+                ScanStep::Found => {
+                    spend(budget, scan.merge.key(), scan.merge.read_value());
+                    return Poll::Ready(Ok(true));
+                }
+                ScanStep::Ended => return Poll::Ready(Ok(false)),
+                ScanStep::Paused => {
+                    if let Some(unread) = scan.merge.missed() {
+                        waiting.read(unread);
+                    }
+                }
             }
         }
-    }
-
-    /// Makes sure that the next step of the merge does not read the store.
-    fn poll_supply(&mut self, context: &mut Context<'_>) -> Poll<Result<()>> {
-        let direction = self.stored.direction();
-        let merge = &mut self.scan.merge;
-        while merge.lacks_stored(direction) {
-            let row = ready!(self.stored.poll_row(context, &mut self.budget))?;
-            let hidden = row.as_ref().and_then(|row| Some((row, merge.hiding(&row.0)?)));
-            let Some((row, range)) = hidden else {
-                merge.supply(direction, row, self.hidden_by.take().is_some());
-                break;
-            };
-
-            // A new scan costs more than a step, so only a range with several keys is jumped over.
-            self.budget.spend_on(row);
-            if self.hidden_by.as_ref() == Some(&range) {
-                self.stored.jump_over(&range);
-            }
-            self.hidden_by = Some(range);
-        }
-        Poll::Ready(Ok(()))
     }
 }
 
@@ -122,14 +96,12 @@ impl<K, V> std::fmt::Debug for AsyncIter<K, V> {
 }
 
 impl<K: KeyType, V: ValueType> AsyncIter<K, V> {
-    pub(super) fn new(scan: Result<Scan>, store: &Arc<Store>, layout: Arc<Layout>) -> Self {
-        let rows = scan.map(|scan| {
-            let view = Arc::clone(scan.merge.view());
-            let keys = scan.merge.remaining().clone();
-            let stored = AsyncScan::new(Arc::clone(store), view, scan.keyspace, keys);
-            Rows { scan, stored, budget: Budget::default(), hidden_by: None }
+    pub(super) fn new(scan: Result<Scan>, store: &Arc<Store>) -> Self {
+        let rows = scan.map(|mut scan| {
+            let waiting = AsyncScan::new(Arc::clone(store), &mut scan.merge);
+            Rows { scan, direction: Direction::Forward, waiting }
         });
-        Self { rows: Some(rows), layout, types: PhantomData }
+        Self { rows: Some(rows), types: PhantomData }
     }
 
     /// Returns the next pair, or `None` at the end.
@@ -137,16 +109,19 @@ impl<K: KeyType, V: ValueType> AsyncIter<K, V> {
     /// This is cancel safe: if the future is dropped, the next call returns the pair that it would
     /// have returned.
     pub async fn next(&mut self) -> Option<Result<(K::Owned, V::Owned)>> {
-        poll_fn(|context| self.poll_step(context, Scan::decode::<V>)).await
+        poll_fn(|context| self.poll_decoded(context, Scan::decode_pair::<K, V>)).await
     }
 
     /// Reverses the order of the pairs that have not been returned yet.
     pub fn rev(mut self) -> Self {
         if let Some(Ok(rows)) = &mut self.rows {
             let keys = rows.scan.merge.remaining().clone();
-            rows.scan.merge.restart(keys.clone());
-            rows.stored.reverse(keys);
-            rows.hidden_by = None;
+            rows.scan.merge.restart(keys);
+            rows.waiting.cancel();
+            rows.direction = match rows.direction {
+                Direction::Forward => Direction::Backward,
+                Direction::Backward => Direction::Forward,
+            };
         }
         self
     }
@@ -154,52 +129,49 @@ impl<K: KeyType, V: ValueType> AsyncIter<K, V> {
     /// Yields each key with the length of its stored value, like
     /// [`Iter::sizes`](crate::Iter::sizes).
     pub fn sizes(self) -> impl Stream<Item = Result<(K::Owned, usize)>> + Send + Unpin {
-        self.without_values(|key, len| (key, len))
+        Decoded { pairs: self.without_values(), decode: Scan::decode_size::<K> }
     }
 
     /// Yields only the keys, at the cost of [`sizes`](Self::sizes).
     pub fn keys(self) -> impl Stream<Item = Result<K::Owned>> + Send + Unpin {
-        self.without_values(|key, _| key)
+        Decoded { pairs: self.without_values(), decode: Scan::decode_key::<K> }
     }
 
-    /// Counts the keys, at the cost of [`sizes`](Self::sizes).
+    /// Counts the keys, like [`Iter::try_count`](crate::Iter::try_count).
     ///
     /// # Errors
     ///
     /// The first error of the scan.
     pub async fn try_count(self) -> Result<usize> {
-        let mut keys = self.without_values(|_, _| ());
+        let mut keys = self.without_values();
         let mut count = 0;
-        while let Some(key) = poll_fn(|context| Pin::new(&mut keys).poll_next(context)).await {
-            count += key.map(|()| 1)?;
+        while poll_fn(|context| keys.poll_decoded(context, |_| Ok(()))).await.transpose()?.is_some()
+        {
+            count += 1;
         }
         Ok(count)
     }
 
-    fn without_values<T>(mut self, item: fn(K::Owned, usize) -> T) -> WithoutValues<K, V, T> {
-        if let Some(Ok(rows)) = &mut self.rows
-            && !self.layout.expires()
-        {
-            rows.stored.skip_values();
+    fn without_values(mut self) -> Self {
+        if let Some(Ok(rows)) = &mut self.rows {
+            rows.scan.skip_values();
         }
-        WithoutValues { pairs: self, item }
+        self
     }
 
-    fn poll_step<T>(
+    /// Moves to the next pair, and returns what `decode` makes of it.
+    #[inline]
+    fn poll_decoded<T>(
         &mut self,
         context: &mut Context<'_>,
-        decode: impl FnOnce(&Scan, Content, &str) -> Result<T>,
-    ) -> Next<(K::Owned, T)> {
-        let name = self.layout.name();
-        let next = match &mut self.rows {
-            None => None,
-            Some(Err(error)) => Some(Err(error.clone())),
-            Some(Ok(rows)) => {
-                ready!(rows.poll_step(context, &self.layout)).transpose().map(|row| {
-                    let (key, content) = row?;
-                    Ok((K::decode_key(key, name)?, decode(&rows.scan, content, name)?))
-                })
-            }
+        decode: impl FnOnce(&Scan) -> Result<T>,
+    ) -> Next<T> {
+        let Some(Ok(rows)) = &mut self.rows else {
+            return Poll::Ready(self.rows.take().and_then(Result::err).map(Err));
+        };
+        let next = match ready!(rows.poll_advance(context)) {
+            Ok(true) => Some(decode(&rows.scan)),
+            end => end.err().map(Err),
         };
 
         if !matches!(next, Some(Ok(_))) {
@@ -209,11 +181,24 @@ impl<K: KeyType, V: ValueType> AsyncIter<K, V> {
     }
 }
 
+impl AsyncIter {
+    /// Like [`next`](Self::next), but lends the key and the value until the next call. It allocates
+    /// nothing for a pair that is in memory. See [`Iter::next_ref`](crate::Iter::next_ref).
+    pub async fn next_ref(&mut self) -> Option<Result<(&[u8], &[u8])>> {
+        let found = poll_fn(|context| self.poll_decoded(context, |_| Ok(()))).await?;
+        match &self.rows {
+            Some(Ok(rows)) => Some(Ok(rows.scan.pair())),
+            _ => found.err().map(Err),
+        }
+    }
+}
+
 impl<K: KeyType, V: ValueType> Stream for AsyncIter<K, V> {
     type Item = Result<(K::Owned, V::Owned)>;
 
+    #[inline]
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.get_mut().poll_step(context, Scan::decode::<V>)
+        self.get_mut().poll_decoded(context, Scan::decode_pair::<K, V>)
     }
 }
 
@@ -223,18 +208,17 @@ impl<K: KeyType, V: ValueType> FusedStream for AsyncIter<K, V> {
     }
 }
 
-/// Makes an item from each key and the length of its value.
-struct WithoutValues<K: KeyType, V, T> {
+/// Makes an item from each pair of a scan.
+struct Decoded<K, V, T> {
     pairs: AsyncIter<K, V>,
-    item: fn(K::Owned, usize) -> T,
+    decode: fn(&Scan) -> Result<T>,
 }
 
-impl<K: KeyType, V: ValueType, T> Stream for WithoutValues<K, V, T> {
+impl<K: KeyType, V: ValueType, T> Stream for Decoded<K, V, T> {
     type Item = Result<T>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Self { pairs, item } = self.get_mut();
-        let next = pairs.poll_step(context, |_, content, _| Ok(content.len()));
-        next.map_ok(|(key, len)| item(key, len))
+        let Self { pairs, decode } = self.get_mut();
+        pairs.poll_decoded(context, *decode)
     }
 }

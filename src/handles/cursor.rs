@@ -5,14 +5,11 @@
 //! records the keys between two restarts as one range that it has read.
 
 use std::marker::PhantomData;
-use std::sync::Arc;
 
 use strandline_engine::Direction;
 
-use super::iter::Scan;
-use crate::keys::layout::Layout;
+use super::scan::Scan;
 use crate::keys::range::{Bounds, seek_key};
-use crate::store::Lifecycle;
 use crate::{AsKey, Bytes, Error, KeyType, Result, ValueType};
 
 /// A position in a range of keys, from which it can move in both directions. See
@@ -52,12 +49,10 @@ pub struct Cursor<K = Bytes, V = Bytes> {
     /// The rows to which the cursor is limited.
     rows: Bounds,
     place: Place,
-    /// The encoded key of the current pair, if there is one.
+    /// The key of the current pair's row, if there is one.
     key: Vec<u8>,
     /// The direction in which `scan` continues from the current pair.
     direction: Option<Direction>,
-    lifecycle: Arc<Lifecycle>,
-    layout: Arc<Layout>,
     types: PhantomData<fn() -> (K, V)>,
 }
 
@@ -78,28 +73,26 @@ impl<K, V> std::fmt::Debug for Cursor<K, V> {
 }
 
 impl<K: KeyType, V: ValueType> Cursor<K, V> {
-    pub(crate) fn new(scan: Result<Scan>, lifecycle: Arc<Lifecycle>, layout: Arc<Layout>) -> Self {
+    pub(super) fn new(mut scan: Result<Scan>) -> Self {
         Self {
-            rows: scan.as_ref().map(|scan| scan.merge.remaining().clone()).unwrap_or_default(),
+            rows: scan.as_mut().map(|scan| scan.merge.remaining().clone()).unwrap_or_default(),
             scan,
             place: Place::New,
             key: Vec::new(),
             direction: None,
-            lifecycle,
-            layout,
             types: PhantomData,
         }
     }
 
     /// Moves to the first pair whose key is `key` or higher.
     pub fn seek(&mut self, key: impl AsKey<K>) -> Result<Option<Pair<K, V>>> {
-        let start = self.row_of(&seek_key(&key)?).start;
+        let start = self.row_key(&key)?;
         self.advance(Direction::Forward, Some(Bounds { start, end: None }))
     }
 
     /// Moves to the last pair whose key is `key` or lower.
     pub fn seek_for_prev(&mut self, key: impl AsKey<K>) -> Result<Option<Pair<K, V>>> {
-        let end = self.row_of(&seek_key(&key)?).end;
+        let end = Bounds::of_key(&self.row_key(&key)?).end;
         self.advance(Direction::Backward, Some(Bounds { start: Vec::new(), end }))
     }
 
@@ -124,22 +117,23 @@ impl<K: KeyType, V: ValueType> Cursor<K, V> {
         self.step(Direction::Backward)
     }
 
-    /// Returns the range that holds only the row of `key`.
-    fn row_of(&self, key: &[u8]) -> Bounds {
-        Bounds::of_key(&self.layout.row_key(key.into()))
+    /// Returns the key of the row at which a seek for `key` starts.
+    fn row_key(&self, key: &impl AsKey<K>) -> Result<Vec<u8>> {
+        let key = seek_key(key)?;
+        Ok(self.scan.as_ref().map_err(Error::clone)?.layout().row_key(key).into_owned())
     }
 
     fn step(&mut self, direction: Direction) -> Result<Option<Pair<K, V>>> {
         let restart = match self.place {
-            Place::Beyond(end) if end == direction => return self.lifecycle.check().map(|()| None),
+            Place::Beyond(end) if end == direction => {
+                return self.scan.as_ref().map_err(Error::clone)?.check_open().map(|()| None);
+            }
             Place::New | Place::Beyond(_) => Some(Bounds::default()),
             Place::OnPair if self.direction == Some(direction) => None,
             Place::OnPair => {
-                let Bounds { start, end } = self.row_of(&self.key);
-                Some(match direction {
-                    Direction::Forward => Bounds { start: end.expect("a row ends"), end: None },
-                    Direction::Backward => Bounds { start: Vec::new(), end: Some(start) },
-                })
+                let mut beyond = Bounds::default();
+                beyond.pass(&self.key, direction);
+                Some(beyond)
             }
         };
         self.advance(direction, restart)
@@ -153,22 +147,20 @@ impl<K: KeyType, V: ValueType> Cursor<K, V> {
         restart: Option<Bounds>,
     ) -> Result<Option<Pair<K, V>>> {
         let scan = self.scan.as_mut().map_err(|error| Error::clone(error))?;
-        self.lifecycle.check()?;
+        scan.check_open()?;
         if let Some(bounds) = restart {
             scan.restart(bounds.within(&self.rows));
         }
 
         // A scan that has failed cannot continue, so the next step has to start a new one.
         self.direction = None;
-        let Some((key, content)) = scan.step(&self.layout, direction)? else {
+        if !scan.advance(direction)? {
             self.place = Place::Beyond(direction);
             return Ok(None);
-        };
+        }
         self.place = Place::OnPair;
-        self.key.clone_from(&key);
+        scan.merge.key().clone_into(&mut self.key);
         self.direction = Some(direction);
-
-        let name = self.layout.name();
-        Ok(Some((K::decode_key(key, name)?, scan.decode::<V>(content, name)?)))
+        scan.decode_pair::<K, V>().map(Some)
     }
 }

@@ -1,32 +1,24 @@
-//! The double-ended iterator.
-//!
-//! A `Merge` yields the rows. `Scan` hides those that have expired and reports the reads to a
-//! transaction, and `Iter` decodes the keys and values.
+//! The double-ended iterators. Each takes a step of a `Scan`, and decodes, copies or lends what it
+//! needs of the pair.
 
 use std::iter::FusedIterator;
 use std::marker::PhantomData;
-use std::ops::ControlFlow;
-use std::sync::Arc;
 
-use strandline_engine::{Direction, KeyspaceId};
+use strandline_engine::Direction;
 
-use crate::handles::transaction::ScanRecorder;
-use crate::keys::layout::Layout;
-use crate::keys::losses::Losses;
-use crate::keys::overlay::{Content, Merge, Row};
-use crate::keys::range::Bounds;
-use crate::store::Lifecycle;
-use crate::store::expiry::ScanExpiry;
-use crate::{Bytes, Error, KeyType, Result, ValueType};
+use super::scan::Scan;
+use crate::{Bytes, KeyType, Result, ValueType};
 
 /// An iterator over keys and values in key order. Use [`rev`](Iterator::rev) or
 /// [`next_back`](DoubleEndedIterator::next_back) to read from the end.
 ///
 /// It reads the store as it was when the iterator was created, borrows nothing, and can move to
-/// another thread. It ends after its first error, which is [`Error::Closed`] once the store has
-/// been [closed](crate::Db::close). Like a [`Snapshot`](crate::Snapshot), it keeps old data from
-/// being freed while it exists. It blocks on the disk, so async code should use an
+/// another thread. It ends after its first error, which is [`Closed`](crate::Error::Closed) once
+/// the store has been [closed](crate::Db::close). Like a [`Snapshot`](crate::Snapshot), it keeps old
+/// data from being freed while it exists. It blocks on the disk, so async code should use an
 /// [`AsyncIter`](crate::AsyncIter).
+///
+/// Each key of bytes costs an allocation, which [`next_ref`](Iter::next_ref) avoids.
 ///
 /// ```
 /// # let dir = tempfile::tempdir()?;
@@ -43,84 +35,7 @@ use crate::{Bytes, Error, KeyType, Result, ValueType};
 pub struct Iter<K = Bytes, V = Bytes> {
     /// `None` once the iterator has ended. An error is its only item.
     scan: Option<Result<Scan>>,
-    lifecycle: Arc<Lifecycle>,
-    layout: Arc<Layout>,
     types: PhantomData<fn() -> (K, V)>,
-}
-
-/// A scan of the rows of a snapshot or a transaction.
-pub(crate) struct Scan {
-    pub merge: Merge,
-    /// Set in a transaction, whose commit is validated against the keys that the scan has passed.
-    pub recorder: Option<ScanRecorder>,
-    pub expiry: ScanExpiry,
-    pub keyspace: KeyspaceId,
-    /// Remembers the stored fields that decoding has ignored, so that no later move erases them.
-    pub losses: Arc<Losses>,
-}
-
-impl Scan {
-    /// Starts again on other rows of the same state.
-    pub(super) fn restart(&mut self, bounds: Bounds) {
-        if let Some(recorder) = &mut self.recorder {
-            recorder.restart(&bounds);
-        }
-        self.merge.restart(bounds);
-    }
-
-    /// Decodes the value of a row of the keyspace `name`.
-    pub(super) fn decode<V: ValueType>(&self, content: Content, name: &str) -> Result<V::Owned> {
-        let decoded = self.losses.decode::<V>(content.into_value(), self.keyspace, name);
-        decoded.inspect_err(|error| self.note_error(error))
-    }
-
-    #[cold]
-    fn note_error(&self, error: &Error) {
-        if let Some(recorder) = &self.recorder {
-            recorder.note_error(error);
-        }
-    }
-
-    /// Returns the next key that has not expired.
-    pub(super) fn step(&mut self, layout: &Layout, direction: Direction) -> Result<Option<Row>> {
-        loop {
-            let row = self.merge.step(direction).map_err(Error::from);
-            if let ControlFlow::Break(row) = self.accept(layout, direction, row)? {
-                return Ok(row);
-            }
-        }
-    }
-
-    /// Records a step of the merge. Returns the outcome of the scan's step, unless the row has
-    /// expired.
-    #[inline(always)]
-    pub(super) fn accept(
-        &mut self,
-        layout: &Layout,
-        direction: Direction,
-        row: Result<Option<Row>>,
-    ) -> Result<ControlFlow<Option<Row>>> {
-        if let Some(recorder) = &mut self.recorder {
-            recorder.record(&mut self.merge, direction, matches!(row, Ok(Some(_))));
-        }
-
-        let Some((key, content)) = row.inspect_err(|error| self.note_error(error))? else {
-            return Ok(ControlFlow::Break(None));
-        };
-        if !layout.expires() {
-            return Ok(ControlFlow::Break(Some((key, content))));
-        }
-        let live = self.expiry.live((self.keyspace, layout), &key, content.into_value())?;
-        let Some((deadline, value)) = live else {
-            return Ok(ControlFlow::Continue(()));
-        };
-
-        if let Some(recorder) = &self.recorder {
-            recorder.record_live(&key, deadline);
-        }
-        let key = layout.key_of(key).expect("the scan covers only data rows");
-        Ok(ControlFlow::Break(Some((key, Content::Value(value)))))
-    }
 }
 
 impl<K, V> std::fmt::Debug for Iter<K, V> {
@@ -130,64 +45,107 @@ impl<K, V> std::fmt::Debug for Iter<K, V> {
 }
 
 impl<K: KeyType, V: ValueType> Iter<K, V> {
-    pub(crate) fn new(scan: Result<Scan>, lifecycle: Arc<Lifecycle>, layout: Arc<Layout>) -> Self {
-        Self { scan: Some(scan), lifecycle, layout, types: PhantomData }
+    pub(super) fn new(scan: Result<Scan>) -> Self {
+        Self { scan: Some(scan), types: PhantomData }
     }
 
     /// Yields each key with the length of its stored value, in bytes.
     ///
     /// Large values are not read, except in a keyspace whose keys expire, where the deadline is
     /// stored with the value.
-    pub fn sizes(mut self) -> impl DoubleEndedIterator<Item = Result<(K::Owned, usize)>> {
-        if let Some(Ok(scan)) = &mut self.scan
-            && !self.layout.expires()
-        {
-            scan.merge.skip_values();
-        }
-        Sizes(self)
+    pub fn sizes(self) -> impl DoubleEndedIterator<Item = Result<(K::Owned, usize)>> {
+        Sizes(self.without_values())
     }
 
     /// Yields only the keys, at the cost of [`sizes`](Self::sizes).
-    pub fn keys(self) -> impl DoubleEndedIterator<Item = Result<K::Owned>> {
-        self.sizes().map(|entry| entry.map(|(key, _)| key))
+    pub fn keys(self) -> Keys<K, V> {
+        Keys(self.without_values())
     }
 
-    /// Counts the keys, at the cost of [`sizes`](Self::sizes).
+    /// Counts the keys. It reads what [`sizes`](Self::sizes) does, but copies and decodes nothing.
     ///
     /// # Errors
     ///
     /// The first error of the scan, which [`count`](Iterator::count) would count as a key.
     pub fn try_count(self) -> Result<usize> {
-        self.sizes().try_fold(0, |count, entry| entry.map(|_| count + 1))
+        let mut keys = self.without_values();
+        let mut count = 0;
+        while keys.advance(Direction::Forward).transpose()?.is_some() {
+            count += 1;
+        }
+        Ok(count)
     }
 
-    fn step<T>(
+    fn without_values(mut self) -> Self {
+        if let Some(Ok(scan)) = &mut self.scan {
+            scan.skip_values();
+        }
+        self
+    }
+
+    /// Moves to the next pair, and returns the scan that is on it.
+    #[inline]
+    fn advance(&mut self, direction: Direction) -> Option<Result<&Scan>> {
+        let Ok(scan) = self.scan.as_mut()? else { return self.scan.take()?.err().map(Err) };
+        match scan.check_open().and_then(|()| scan.advance(direction)) {
+            Ok(true) => self.scan.as_ref()?.as_ref().ok().map(Ok),
+            end => {
+                self.scan = None;
+                end.err().map(Err)
+            }
+        }
+    }
+
+    #[inline]
+    fn decode_next<T>(
         &mut self,
         direction: Direction,
-        decode: impl FnOnce(&Scan, Content, &str) -> Result<T>,
-    ) -> Option<Result<(K::Owned, T)>> {
-        let name = self.layout.name();
-        let next = match (self.scan.as_mut()?, self.lifecycle.check()) {
-            (Err(error), _) => Some(Err(error.clone())),
-            (_, Err(error)) => Some(Err(error)),
-            (Ok(scan), Ok(())) => scan.step(&self.layout, direction).transpose().map(|row| {
-                let (key, content) = row?;
-                Ok((K::decode_key(key, name)?, decode(scan, content, name)?))
-            }),
-        };
-
-        if !matches!(next, Some(Ok(_))) {
+        decode: impl FnOnce(&Scan) -> Result<T>,
+    ) -> Option<Result<T>> {
+        let next = self.advance(direction)?.and_then(decode);
+        if next.is_err() {
             self.scan = None;
         }
-        next
+        Some(next)
+    }
+}
+
+impl Iter {
+    /// Like [`next`](Iterator::next), but lends the key and the value until the next call, and
+    /// allocates nothing for them. It can be mixed with the other ways to advance.
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// db.put("mars/deimos", "12 km")?;
+    /// db.put("mars/phobos", "22 km")?;
+    ///
+    /// let mut moons = db.prefix("mars/");
+    /// let mut bytes = 0;
+    /// while let Some(pair) = moons.next_ref() {
+    ///     let (key, value) = pair?;
+    ///     bytes += key.len() + value.len();
+    /// }
+    /// assert_eq!(bytes, 32);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[inline]
+    pub fn next_ref(&mut self) -> Option<Result<(&[u8], &[u8])>> {
+        Some(self.advance(Direction::Forward)?.map(Scan::pair))
+    }
+
+    /// Like [`next_ref`](Self::next_ref), from the end.
+    #[inline]
+    pub fn next_back_ref(&mut self) -> Option<Result<(&[u8], &[u8])>> {
+        Some(self.advance(Direction::Backward)?.map(Scan::pair))
     }
 }
 
 impl<K: KeyType, V: ValueType> Iterator for Iter<K, V> {
     type Item = Result<(K::Owned, V::Owned)>;
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
-        self.step(Direction::Forward, Scan::decode::<V>)
+        self.decode_next(Direction::Forward, Scan::decode_pair::<K, V>)
     }
 
     fn last(mut self) -> Option<Self::Item> {
@@ -196,12 +154,62 @@ impl<K: KeyType, V: ValueType> Iterator for Iter<K, V> {
 }
 
 impl<K: KeyType, V: ValueType> DoubleEndedIterator for Iter<K, V> {
+    #[inline]
     fn next_back(&mut self) -> Option<Self::Item> {
-        self.step(Direction::Backward, Scan::decode::<V>)
+        self.decode_next(Direction::Backward, Scan::decode_pair::<K, V>)
     }
 }
 
 impl<K: KeyType, V: ValueType> FusedIterator for Iter<K, V> {}
+
+/// An iterator over keys alone. See [`Iter::keys`].
+#[must_use = "iterators are lazy and do nothing unless consumed"]
+pub struct Keys<K = Bytes, V = Bytes>(Iter<K, V>);
+
+impl<K, V> std::fmt::Debug for Keys<K, V> {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Keys").finish_non_exhaustive()
+    }
+}
+
+impl<V: ValueType> Keys<Bytes, V> {
+    /// Lends the next key, like [`Iter::next_ref`].
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// db.put("mars/deimos", "12 km")?;
+    /// assert_eq!(db.iter().keys().next_ref().transpose()?, Some(&b"mars/deimos"[..]));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[inline]
+    pub fn next_ref(&mut self) -> Option<Result<&[u8]>> {
+        Some(self.0.advance(Direction::Forward)?.map(Scan::key))
+    }
+
+    /// Like [`next_ref`](Self::next_ref), from the end.
+    #[inline]
+    pub fn next_back_ref(&mut self) -> Option<Result<&[u8]>> {
+        Some(self.0.advance(Direction::Backward)?.map(Scan::key))
+    }
+}
+
+impl<K: KeyType, V: ValueType> Iterator for Keys<K, V> {
+    type Item = Result<K::Owned>;
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        self.0.decode_next(Direction::Forward, Scan::decode_key::<K>)
+    }
+}
+
+impl<K: KeyType, V: ValueType> DoubleEndedIterator for Keys<K, V> {
+    #[inline]
+    fn next_back(&mut self) -> Option<Self::Item> {
+        self.0.decode_next(Direction::Backward, Scan::decode_key::<K>)
+    }
+}
+
+impl<K: KeyType, V: ValueType> FusedIterator for Keys<K, V> {}
 
 struct Sizes<K, V>(Iter<K, V>);
 
@@ -209,12 +217,12 @@ impl<K: KeyType, V: ValueType> Iterator for Sizes<K, V> {
     type Item = Result<(K::Owned, usize)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.0.step(Direction::Forward, |_, content, _| Ok(content.len()))
+        self.0.decode_next(Direction::Forward, Scan::decode_size::<K>)
     }
 }
 
 impl<K: KeyType, V: ValueType> DoubleEndedIterator for Sizes<K, V> {
     fn next_back(&mut self) -> Option<Self::Item> {
-        self.0.step(Direction::Backward, |_, content, _| Ok(content.len()))
+        self.0.decode_next(Direction::Backward, Scan::decode_size::<K>)
     }
 }

@@ -12,6 +12,7 @@ mod fields;
 pub(crate) mod iter;
 pub(crate) mod keyspace;
 pub(crate) mod retry;
+mod scan;
 pub(crate) mod schemas;
 pub(crate) mod snapshot;
 pub(crate) mod transaction;

@@ -6,14 +6,11 @@ use std::sync::Arc;
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read, Wanted};
 
-use super::iter::Scan;
 use super::view::Source;
 use crate::keys::layout::Layout;
-use crate::keys::overlay::{Layered, Merge, Overlay};
-use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::store::cold_reads::Lookups;
-use crate::store::expiry::{ReadTime, ScanExpiry};
+use crate::store::expiry::ReadTime;
 use crate::store::write::is_internal;
 use crate::{
     AsKey, AsPrefix, Db, Error, Iter, KeyRange, KeyType, Keyspace, Position, Readable, Result,
@@ -148,7 +145,7 @@ impl Snapshot {
     }
 
     /// Returns the engine's view, unless the store is closed or the keyspace cannot be read in it.
-    fn source(&self, keyspace: KeyspaceId) -> Result<&Arc<engine::View>> {
+    pub(super) fn source(&self, keyspace: KeyspaceId) -> Result<&Arc<engine::View>> {
         self.store.lifecycle().check()?;
         let view = self.view.as_ref().map_err(Error::clone)?;
         self.store.check_keyspace_in(view, keyspace)?;
@@ -180,13 +177,5 @@ impl Snapshot {
     ) -> Result<()> {
         let view = self.source(keyspace)?;
         self.store.look_up_async(Lookups { view, keyspace, keys, wanted }, rows).await
-    }
-
-    pub(super) fn scan(&self, keyspace: KeyspaceId, bounds: Bounds) -> Result<Scan> {
-        let view = Arc::clone(self.source(keyspace)?);
-        let merge = Merge::new(Layered { view, overlay: Overlay::default() }, keyspace, bounds);
-        let losses = Arc::clone(self.store().losses());
-        let expiry = ScanExpiry::new(&self.store, self.time);
-        Ok(Scan { merge, recorder: None, expiry, keyspace, losses })
     }
 }

@@ -23,14 +23,14 @@ use strandline_engine::{Direction, KeyspaceId, Read, Wanted};
 
 use super::batch::Edit;
 use super::closure;
-use super::iter::Scan;
 use super::view::Source;
 use crate::keys::layout::Deadline;
-use crate::keys::overlay::{Layered, Merge, Overlay};
+use crate::keys::merge::Merge;
+use crate::keys::overlay::{Layered, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::store::cold_reads::Lookups;
-use crate::store::expiry::{ReadTime, ScanExpiry};
+use crate::store::expiry::ReadTime;
 #[cfg(feature = "replicated")]
 use crate::store::replicated_log::proof;
 use crate::store::write::binding::{Binding, Bindings};
@@ -795,7 +795,11 @@ impl Transaction {
         }
     }
 
-    pub(super) fn scan(&self, keyspace: KeyspaceId, bounds: Bounds) -> Result<Scan> {
+    pub(super) fn scan(
+        &self,
+        keyspace: KeyspaceId,
+        bounds: Bounds,
+    ) -> Result<(Merge, ScanRecorder)> {
         let view = Arc::clone(&self.source(keyspace)?.snapshot.view);
         let overlay = lock(&self.workspace).writes.clone();
         let merge = Merge::new(Layered { view, overlay }, keyspace, bounds.clone());
@@ -803,9 +807,7 @@ impl Transaction {
         let workspace = Arc::clone(&self.workspace);
         let rollbacks = lock(&workspace).rollbacks;
         let recorder = ScanRecorder { workspace, keyspace, bounds, slots: [None; 2], rollbacks };
-        let losses = Arc::clone(self.store().losses());
-        let expiry = ScanExpiry::new(self.store(), self.time);
-        Ok(Scan { merge, recorder: Some(recorder), expiry, keyspace, losses })
+        Ok((merge, recorder))
     }
 }
 

@@ -8,11 +8,13 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use strandline_engine::{KeyspaceId, Wanted};
+use strandline_engine::{self as engine, KeyspaceId, Wanted};
 
 use super::closure;
-use super::iter::Scan;
+use super::scan::Scan;
 use crate::keys::layout::Deadline;
+use crate::keys::merge::Merge;
+use crate::keys::overlay::{Layered, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::expiry::ReadTime;
 use crate::{
@@ -68,7 +70,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
         let keys = view.row_keys(keys)?;
 
         let rows = match view.source {
-            Source::Latest => view.latest().rows(id, &keys)?,
+            Source::Latest => view.latest(id)?.0.multi_get(id, &keys)?,
             Source::Snapshot(snapshot) => snapshot.rows(id, &keys)?,
             Source::Transaction(tx) => tx.rows(id, &keys)?,
         };
@@ -88,7 +90,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
         let id = view.id()?;
         let key = key.to_key()?;
         let has_row = match view.source {
-            Source::Latest => view.latest().has_row(id, &key)?,
+            Source::Latest => view.latest(id)?.0.value_len(id, &key)?.is_some(),
             Source::Snapshot(snapshot) => snapshot.has_row(id, &key)?,
             Source::Transaction(tx) => tx.has_row(id, &key)?,
         };
@@ -140,10 +142,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
 
     /// Returns a [`Cursor`] that is limited to `range`. Pass `..` for all keys.
     fn cursor(&self, range: impl KeyRange<K>) -> Cursor<K, V> {
-        let view = self.as_view();
-        let lifecycle = Arc::clone(view.keyspace.store().lifecycle());
-        let layout = Arc::clone(view.keyspace.layout());
-        Cursor::new(view.start_scan(Bounds::of(&range)), lifecycle, layout)
+        Cursor::new(self.as_view().start_scan(Bounds::of(&range)))
     }
 }
 
@@ -267,7 +266,7 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
             }
             _ => self.start_scan(bounds),
         };
-        AsyncIter::new(scan, store, Arc::clone(self.keyspace.layout()))
+        AsyncIter::new(scan, store)
     }
 
     /// Fetches the row of each of `keys` into `rows`. Returns the time by which they expire.
@@ -345,16 +344,31 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         })
     }
 
-    fn latest(&self) -> Snapshot {
+    /// Returns the latest state and the time of its reads. Unlike a [`Snapshot`], this allocates
+    /// nothing and counts no reference.
+    fn latest(&self, id: KeyspaceId) -> Result<(engine::View, ReadTime)> {
         let store = self.keyspace.store();
-        Snapshot::new(Arc::clone(store), store.view())
+        let view = store.current().map(|engine| engine.view());
+        let time = self.time_of(view.as_ref().ok());
+        store.lifecycle().show_read();
+
+        store.lifecycle().check()?;
+        let view = view?;
+        store.check_keyspace_in(&view, id).map(|()| (view, time))
+    }
+
+    /// Returns the time for a read of `view`, or of the latest state.
+    fn time_of(&self, view: Option<&engine::View>) -> ReadTime {
+        // A plain read should not have to read the clock.
+        if !self.keyspace.layout().expires() {
+            return ReadTime { now_ms: 0, current_ms: 0 };
+        }
+        self.keyspace.store().read_time(view)
     }
 
     fn time(&self) -> ReadTime {
         match self.source {
-            // A plain `get` should not have to read the clock.
-            _ if !self.keyspace.layout().expires() => ReadTime { now_ms: 0, current_ms: 0 },
-            Source::Latest => self.keyspace.store().read_time(None),
+            Source::Latest => self.time_of(None),
             Source::Snapshot(snapshot) => snapshot.time(),
             Source::Transaction(tx) => tx.time(),
         }
@@ -407,23 +421,31 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     }
 
     fn scan(&self, bounds: Result<Bounds>) -> Iter<K, V> {
-        let lifecycle = Arc::clone(self.keyspace.store().lifecycle());
-        Iter::new(self.start_scan(bounds), lifecycle, Arc::clone(self.keyspace.layout()))
+        Iter::new(self.start_scan(bounds))
     }
 
     fn start_scan(&self, bounds: Result<Bounds>) -> Result<Scan> {
-        let layout = self.keyspace.layout();
-        bounds.and_then(|bounds| {
-            let id = self.id()?;
-            let bounds = layout.row_bounds(bounds);
-            let joined = self.join();
-            let view = self.within(&joined);
-            let scan = match view.source {
-                Source::Latest => self.latest().scan(id, bounds)?,
-                Source::Snapshot(snapshot) => snapshot.scan(id, bounds)?,
-                Source::Transaction(tx) => tx.scan(id, bounds)?,
-            };
-            view.check_binding().map(|()| scan)
-        })
+        let bounds = self.keyspace.layout().row_bounds(bounds?);
+        let id = self.id()?;
+        let joined = self.join();
+        let view = self.within(&joined);
+
+        let merge =
+            |view, bounds| Merge::new(Layered { view, overlay: Overlay::default() }, id, bounds);
+        let (merge, recorder, time) = match view.source {
+            Source::Latest => {
+                let (latest, time) = view.latest(id)?;
+                (merge(Arc::new(latest), bounds), None, time)
+            }
+            Source::Snapshot(snapshot) => {
+                (merge(Arc::clone(snapshot.source(id)?), bounds), None, snapshot.time())
+            }
+            Source::Transaction(tx) => {
+                let (merge, recorder) = tx.scan(id, bounds)?;
+                (merge, Some(Box::new(recorder)), tx.time())
+            }
+        };
+        view.check_binding()?;
+        Ok(Scan::new((id, self.keyspace), merge, recorder, time))
     }
 }

@@ -34,6 +34,10 @@ const DATA: u8 = b'd';
 /// value is the deadline, or empty if that is the time.
 const INDEX: u8 = b'i';
 
+/// The bytes that precede the key and the value in a data row.
+pub(crate) const TAG_LEN: usize = 1;
+pub(crate) const DEADLINE_LEN: usize = size_of::<Deadline>();
+
 /// The names of the store's own keyspaces start with this.
 pub(crate) const RESERVED_PREFIX: &str = "strandline.";
 
@@ -217,10 +221,12 @@ impl Layout {
         Ok(())
     }
 
+    #[inline]
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
+    #[inline]
     pub(crate) fn expires(&self) -> bool {
         self.expires
     }
@@ -271,6 +277,7 @@ impl Layout {
     }
 
     /// Returns the key of the row that holds `key`.
+    #[inline]
     pub(crate) fn row_key<'a>(&self, key: Cow<'a, [u8]>) -> Cow<'a, [u8]> {
         if self.expires { data_key(&key).into() } else { key }
     }
@@ -304,10 +311,13 @@ impl Layout {
         if !self.expires {
             return Ok((Deadline::NEVER, row));
         }
-        let (deadline, value) =
-            Deadline::decode(&row).ok_or_else(|| self.wrong_type("a row has no deadline"))?;
-        let range = row.len() - value.len()..row.len();
-        Ok((deadline, Value::new(Arc::new(row), range)))
+        Ok((self.deadline_of(&row)?, row.without_first(DEADLINE_LEN)))
+    }
+
+    /// Returns the deadline in the value of a data row of an expiring keyspace.
+    pub(crate) fn deadline_of(&self, row: &[u8]) -> Result<Deadline> {
+        let split = Deadline::decode(row).ok_or_else(|| self.wrong_type("a row has no deadline"));
+        Ok(split?.0)
     }
 
     /// Like [`split`](Self::split), unless the row has expired.

@@ -161,7 +161,7 @@ impl Losses {
     /// Decodes a value of the keyspace `id`, and remembers if that loses a field.
     pub(crate) fn decode<V: ValueType>(
         &self,
-        value: Value,
+        value: impl AsRef<[u8]> + Into<Value>,
         id: KeyspaceId,
         name: &str,
     ) -> Result<V::Owned> {

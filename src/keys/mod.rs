@@ -9,9 +9,11 @@
 //! | `layout` | the properties of a keyspace, and the rows of keys that expire |
 //! | `range` | ranges of keys |
 //! | `overlay` | uncommitted writes, and reads that include them |
+//! | `merge` | the scan of a view and an overlay, which serves every iterator |
 
 pub(crate) mod layout;
 pub(crate) mod losses;
+pub(crate) mod merge;
 pub(crate) mod overlay;
 pub(crate) mod range;
 #[cfg_attr(not(feature = "typed"), allow(dead_code))]

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::ops::{self, Bound, RangeBounds};
 
 use strandline_engine as engine;
-use strandline_engine::{KeyspaceId, Pair, Range, Read};
+use strandline_engine::{Direction, KeyspaceId, Pair, Range, Read};
 
 use super::traits::{AsKey, Bytes};
 use crate::{Error, Result};
@@ -133,13 +133,21 @@ impl Bounds {
         }
     }
 
+    /// Returns a range without any key.
+    pub(crate) fn empty() -> Self {
+        Self { start: Vec::new(), end: Some(Vec::new()) }
+    }
+
+    pub(crate) fn of_range(Range { start, end, .. }: Range) -> Self {
+        Self::between(start, end)
+    }
+
     pub(crate) fn of_key(key: &[u8]) -> Self {
         Self { start: key.to_vec(), end: Some([key, &[0]].concat()) }
     }
 
     pub(crate) fn of_prefix(prefix: &[u8]) -> Self {
-        let Range { start, end, .. } = Range::prefix(prefix);
-        Self::between(start, end)
+        Self::of_range(Range::prefix(prefix))
     }
 
     pub(crate) fn to_range(&self) -> Range {
@@ -186,6 +194,17 @@ impl Bounds {
             self.end.clone_from(&outer.end);
         }
         self
+    }
+
+    /// Shrinks the range to the keys that follow `key` in `direction`.
+    pub(crate) fn pass(&mut self, key: &[u8], direction: Direction) {
+        let is_forward = direction == Direction::Forward;
+        let bound = if is_forward { &mut self.start } else { self.end.get_or_insert_default() };
+        bound.clear();
+        bound.extend_from_slice(key);
+        if is_forward {
+            bound.push(0);
+        }
     }
 
     /// Raises the upper bound to `end`, if that is higher.

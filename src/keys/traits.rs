@@ -70,7 +70,7 @@ pub trait KeyType: 'static {
     type Owned;
 
     #[doc(hidden)]
-    fn decode_key(key: Vec<u8>, keyspace: &str) -> Result<Self::Owned>;
+    fn decode_key(key: impl AsRef<[u8]> + Into<Vec<u8>>, keyspace: &str) -> Result<Self::Owned>;
 
     #[doc(hidden)]
     fn key_shape() -> Option<Arc<Shape>> {
@@ -174,13 +174,20 @@ pub trait ValueType: 'static {
     /// The type that a read returns.
     type Owned;
 
+    /// Whether decoding can ignore a part of a value.
+    #[doc(hidden)]
+    const CAN_LOSE_FIELDS: bool = true;
+
     #[doc(hidden)]
     fn decode_value(value: Value, keyspace: &str) -> Result<Self::Owned>;
 
     /// Also returns the name of a stored field that the type lacks.
     #[doc(hidden)]
-    fn decode_with_loss(value: Value, keyspace: &str) -> Result<(Self::Owned, Option<String>)> {
-        Ok((Self::decode_value(value, keyspace)?, None))
+    fn decode_with_loss(
+        value: impl AsRef<[u8]> + Into<Value>,
+        keyspace: &str,
+    ) -> Result<(Self::Owned, Option<String>)> {
+        Ok((Self::decode_value(value.into(), keyspace)?, None))
     }
 
     #[doc(hidden)]
@@ -223,14 +230,18 @@ pub trait AsPrefix<K = Bytes> {
 impl KeyType for Bytes {
     type Owned = Vec<u8>;
 
-    fn decode_key(key: Vec<u8>, _: &str) -> Result<Vec<u8>> {
-        Ok(key)
+    #[inline]
+    fn decode_key(key: impl AsRef<[u8]> + Into<Vec<u8>>, _: &str) -> Result<Vec<u8>> {
+        Ok(key.into())
     }
 }
 
 impl ValueType for Bytes {
     type Owned = Value;
 
+    const CAN_LOSE_FIELDS: bool = false;
+
+    #[inline]
     fn decode_value(value: Value, _: &str) -> Result<Value> {
         Ok(value)
     }

@@ -60,6 +60,10 @@ impl ScanExpiry {
         Self { time, store: Arc::downgrade(store), _reader }
     }
 
+    pub(crate) fn has_passed(&self, deadline: Deadline) -> bool {
+        deadline.has_passed(self.time.now_ms)
+    }
+
     /// See [`ReadTime::live`].
     #[inline]
     pub(crate) fn live(

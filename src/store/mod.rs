@@ -801,10 +801,12 @@ impl Lifecycle {
         }
     }
 
+    #[inline]
     pub(crate) fn is_forked(&self) -> bool {
         fork::count() != self.forks
     }
 
+    #[inline]
     #[cfg_attr(feature = "simulation", track_caller)]
     pub(crate) fn check(&self) -> Result<()> {
         self.show_call()?;

@@ -50,7 +50,7 @@ pub(crate) struct Merge {
     /// The flushed index when the part began. Its output has no cell that a range tombstone up to
     /// this index hides.
     purged: Index,
-    cursor: MergeCursor,
+    cursor: MergeCursor<LevelCursor>,
     /// Whether the cursor has been positioned.
     is_started: bool,
     keep: Keep,
@@ -133,7 +133,7 @@ impl Merge {
             // Range tombstones do not apply to value files. A value must stay for as long as a
             // table points to it, even if that pointer is hidden (invariant E14).
             let purged = if level == VALUES { Default::default() } else { tombstones.clone() };
-            cursors.push(Box::new(LevelCursor::purging(run.tables.into(), purged)) as _);
+            cursors.push(LevelCursor::purging(run.tables.into(), purged));
         }
 
         let keep = if to == VALUES {

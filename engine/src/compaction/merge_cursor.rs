@@ -19,8 +19,8 @@ use crate::{Direction, Index, Result, Value};
 /// A cursor over the union of its children.
 ///
 /// Invariant: `heap` holds the valid children, and its top has the next cell in `direction`.
-pub(crate) struct MergeCursor {
-    children: Vec<Box<dyn Cursor + Send>>,
+pub(crate) struct MergeCursor<C> {
+    children: Vec<C>,
     heap: Vec<HeapEntry>,
     direction: Direction,
 }
@@ -28,22 +28,27 @@ pub(crate) struct MergeCursor {
 /// A child that is on a cell.
 #[derive(Clone, Copy)]
 struct HeapEntry {
-    /// The [`abbreviation`] of the cell.
+    /// The [`abbreviation`] of the cell. It is not kept up for the last child in the heap.
     abbreviation: u128,
     /// The position in `children`.
     child: usize,
 }
 
 /// Returns the first 16 bytes of the key of `cell`, as a number with the same order.
+#[inline]
 fn abbreviation(cell: &Cell<'_>) -> u128 {
     u128::from_le_bytes(padded(cell.key, 0)).swap_bytes()
 }
 
-impl MergeCursor {
+impl<C: Cursor> MergeCursor<C> {
     /// Creates an invalid cursor over `children`.
-    pub(crate) fn new(children: Vec<Box<dyn Cursor + Send>>) -> Self {
+    pub(crate) fn new(children: Vec<C>) -> Self {
         let heap = Vec::with_capacity(children.len());
         Self { children, heap, direction: Direction::Forward }
+    }
+
+    pub(crate) fn children(&self) -> &[C] {
+        &self.children
     }
 
     /// Returns the position of the child that has the current cell.
@@ -59,12 +64,12 @@ impl MergeCursor {
     fn place_all(
         &mut self,
         direction: Direction,
-        mut place: impl FnMut(&mut dyn Cursor) -> Result<()>,
+        mut place: impl FnMut(&mut C) -> Result<()>,
     ) -> Result<()> {
         self.heap.clear();
         self.direction = direction;
         for child in &mut self.children {
-            place(&mut **child)?;
+            place(child)?;
         }
 
         for (child, cursor) in self.children.iter().enumerate() {
@@ -118,29 +123,28 @@ impl MergeCursor {
     }
 
     /// Moves one cell in `direction`, which must be that of the last seek.
+    #[inline(always)]
     fn step(&mut self, direction: Direction) -> Result<()> {
         let Some(&HeapEntry { child: top, .. }) = self.heap.first() else { return Ok(()) };
         assert_eq!(direction, self.direction, "only a seek changes the direction");
         let child = &mut self.children[top];
-        let moved = match self.direction {
+        let moved = match direction {
             Direction::Forward => child.next(),
             Direction::Backward => child.prev(),
         };
         moved.inspect_err(|_| self.heap.clear())?;
 
-        if let Some(cell) = self.children[top].cell() {
-            self.heap[0].abbreviation = abbreviation(&cell);
-        } else {
-            self.heap.swap_remove(0);
+        match child.cell() {
+            Some(_) if self.heap.len() == 1 => return Ok(()),
+            Some(cell) => self.heap[0].abbreviation = abbreviation(&cell),
+            None => _ = self.heap.swap_remove(0),
         }
-        if !self.heap.is_empty() {
-            self.sift_down(0);
-        }
+        self.sift_down(0);
         Ok(())
     }
 }
 
-impl Cursor for MergeCursor {
+impl<C: Cursor> Cursor for MergeCursor<C> {
     fn seek(&mut self, key: &[u8], index: Index) -> Result<()> {
         self.place_all(Direction::Forward, |child| child.seek(key, index))
     }
@@ -153,21 +157,25 @@ impl Cursor for MergeCursor {
         self.place_all(Direction::Forward, |child| child.first())
     }
 
+    #[inline(always)]
     fn next(&mut self) -> Result<()> {
         self.step(Direction::Forward)
     }
 
+    #[inline(always)]
     fn prev(&mut self) -> Result<()> {
         self.step(Direction::Backward)
     }
 
+    #[inline(always)]
     fn cell(&self) -> Option<Cell<'_>> {
         self.children[self.heap.first()?.child].cell()
     }
 
-    fn value(&self) -> Value {
+    #[inline(always)]
+    fn share_value(&self, place: &mut Option<Value>) {
         let top = self.heap.first().expect("an invalid cursor has no value").child;
-        self.children[top].value()
+        self.children[top].share_value(place);
     }
 
     fn skip_hidden(&mut self, tombstone: &RangeTombstone, direction: Direction) -> Result<()> {
@@ -194,8 +202,7 @@ mod tests {
 
         // A memtable's cursor skips the versions that are older than the one its reader sees. A
         // reader at index 0 sees none, so these cursors return all versions.
-        let mut merged =
-            MergeCursor::new(parts.map(|part| Box::new(part.cursor(Index(0))) as _).into());
+        let mut merged = MergeCursor::new(parts.map(|part| part.cursor(Index(0))).into());
         for direction in [Direction::Forward, Direction::Backward] {
             assert_eq!(walk(&mut merged, direction), walk(&mut whole.cursor(Index(0)), direction));
         }

@@ -226,10 +226,10 @@ impl Sorter {
     fn merge(&mut self, runs: &[&[TableMeta]]) -> Result<()> {
         let Storage { disk, dir, .. } = &self.storage;
         let open = |meta: &TableMeta| Table::open(disk, dir, meta.clone(), Arc::clone(&self.cache));
-        let mut children: Vec<Box<dyn Cursor + Send>> = Vec::new();
+        let mut children = Vec::new();
         for run in runs.iter().rev() {
             let tables = run.iter().map(open).collect::<Result<_>>()?;
-            children.push(Box::new(LevelCursor::new(Arc::new(tables), ReadMode::Uncached)));
+            children.push(LevelCursor::new(Arc::new(tables), ReadMode::Uncached));
         }
 
         let mut cursor = MergeCursor::new(children);

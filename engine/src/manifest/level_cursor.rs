@@ -46,28 +46,36 @@ impl LevelCursor {
         position: Option<usize>,
         place: impl FnOnce(&mut TableCursor) -> Result<()>,
     ) -> Result<()> {
-        self.current = None;
-        let Some(position) = position.filter(|position| *position < self.tables.len()) else {
-            return Ok(());
+        let moved = match position.filter(|position| *position < self.tables.len()) {
+            Some(position) => self.open(position).and_then(place),
+            None => {
+                self.current = None;
+                Ok(())
+            }
         };
-        let table = &self.tables[position];
-        let mut cursor = table.cursor(self.mode);
-        // A compaction must see every pointer, to count its value as garbage.
-        if let Some(tombstones) = &self.purged
-            && table.meta().pointed == 0
-        {
-            cursor.pass_over(table.hidden_blocks(tombstones)?);
-        }
+        moved.inspect_err(|_| self.current = None)
+    }
 
-        place(&mut cursor)?;
-        self.current = Some((position, cursor));
-        Ok(())
+    /// Returns the cursor of the table at `position`, which becomes the current one.
+    fn open(&mut self, position: usize) -> Result<&mut TableCursor> {
+        if self.current.as_ref().is_none_or(|(current, _)| *current != position) {
+            let table = &self.tables[position];
+            let mut cursor = table.cursor(self.mode);
+            // A compaction must see every pointer, to count its value as garbage.
+            if let Some(tombstones) = &self.purged
+                && table.meta().pointed == 0
+            {
+                cursor.pass_over(table.hidden_blocks(tombstones)?);
+            }
+            self.current = Some((position, cursor));
+        }
+        Ok(&mut self.current.as_mut().expect("the table is open").1)
     }
 
     /// Continues in the adjacent table if a move in `direction` has left the current one.
     fn settle(&mut self, direction: Direction) -> Result<()> {
         while let Some((position, cursor)) = &self.current
-            && cursor.cell().is_none()
+            && !cursor.is_valid()
         {
             match direction {
                 Direction::Forward => self.enter(Some(*position + 1), Cursor::first)?,
@@ -77,10 +85,13 @@ impl LevelCursor {
         Ok(())
     }
 
-    #[inline]
+    #[inline(always)]
     fn step(&mut self, direction: Direction) -> Result<()> {
         let Some((_, cursor)) = &mut self.current else { return Ok(()) };
         let moved = if direction == Direction::Forward { cursor.next() } else { cursor.prev() };
+        if cursor.is_valid() {
+            return moved;
+        }
         moved.inspect_err(|_| self.current = None)?;
         self.settle(direction)
     }
@@ -104,20 +115,24 @@ impl Cursor for LevelCursor {
         self.settle(Direction::Forward)
     }
 
+    #[inline]
     fn next(&mut self) -> Result<()> {
         self.step(Direction::Forward)
     }
 
+    #[inline]
     fn prev(&mut self) -> Result<()> {
         self.step(Direction::Backward)
     }
 
+    #[inline]
     fn cell(&self) -> Option<Cell<'_>> {
         self.current.as_ref()?.1.cell()
     }
 
-    fn value(&self) -> Value {
-        self.current.as_ref().expect("an invalid cursor has no value").1.value()
+    #[inline]
+    fn share_value(&self, place: &mut Option<Value>) {
+        self.current.as_ref().expect("an invalid cursor has no value").1.share_value(place);
     }
 
     fn skip_hidden(&mut self, tombstone: &RangeTombstone, direction: Direction) -> Result<()> {

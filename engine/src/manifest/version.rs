@@ -23,7 +23,6 @@ use super::LEVELS;
 use super::contents::Contents;
 use super::edit::Edit;
 use crate::manifest::level_cursor::LevelCursor;
-use crate::table::pointer::value_len;
 use crate::table::{ReadMode, Table, TableId, TableMeta, look_up};
 use crate::types::key::{CellKind, Found, FullRange};
 use crate::types::keyspace::Keyspaces;
@@ -237,7 +236,8 @@ impl Version {
         self.levels.each_ref().map(|level| level.iter().map(|table| table.meta()).collect())
     }
 
-    /// Reads the value behind `pointer`, the cell of `full_key` at `index`.
+    /// Reads the value behind a pointer, the cell of `full_key` at `index`. `len` is the length
+    /// that the pointer gives, or `None` if it is malformed.
     ///
     /// # Errors
     ///
@@ -246,14 +246,14 @@ impl Version {
         &self,
         full_key: &[u8],
         index: Index,
-        pointer: &[u8],
+        len: Option<usize>,
         mode: ReadMode,
     ) -> Result<Value> {
         let file = self.values.covering(index).map(|file| &file.table);
         match look_up(file, full_key, index, mode)? {
             Some(found)
                 if (found.index, found.kind) == (index, CellKind::Put)
-                    && value_len(pointer) == Some(found.value.len()) =>
+                    && len == Some(found.value.len()) =>
             {
                 Ok(found.value)
             }

@@ -1,5 +1,4 @@
-//! The storage of cells (versions of keys), for a leaf of the memtable's B-tree or for the copies
-//! that a cursor takes from leaves.
+//! The storage of cells (versions of keys), for a leaf of the memtable's B-tree.
 //!
 //! Keys and small values are packed into one buffer. Other values are in *chunks* that the cells of
 //! one entry share. They stay in place when a leaf grows or is split.
@@ -73,6 +72,7 @@ impl Cells {
         self.bytes.len()
     }
 
+    #[inline]
     pub(super) fn index(&self, number: usize) -> Index {
         self.list[number].index
     }
@@ -85,22 +85,20 @@ impl Cells {
         self.list.len()
     }
 
-    pub(super) fn clear(&mut self) {
-        self.list.clear();
-        self.bytes.clear();
-    }
-
+    #[inline]
     fn bytes_of(&self, start: usize, len: u32) -> &[u8] {
         &self.bytes[start..start + to_usize(len)]
     }
 
     /// Returns the full key of a cell.
+    #[inline]
     pub(super) fn key(&self, number: usize) -> &[u8] {
         let cell = &self.list[number];
         self.bytes_of(to_usize(cell.start), cell.key_len)
     }
 
     /// Borrows the value of a cell.
+    #[inline]
     fn payload(&self, number: usize) -> &[u8] {
         let cell = &self.list[number];
         match &cell.chunk {
@@ -124,18 +122,6 @@ impl Cells {
     pub(super) fn cell(&self, number: usize) -> Cell<'_> {
         let MemCell { index, kind, .. } = self.list[number];
         Cell { key: self.key(number), index, kind, value: self.payload(number) }
-    }
-
-    /// Returns the key of the last cell, unless that cell is too new for a reader at `at`. The
-    /// reader then needs no older version of that key.
-    pub(super) fn last_shadowing(&self, at: Index) -> Option<&[u8]> {
-        let last = self.len().checked_sub(1)?;
-        (self.list[last].index <= at).then(|| self.key(last))
-    }
-
-    /// Reverses the numbers of the cells.
-    pub(super) fn reverse(&mut self) {
-        self.list.reverse();
     }
 
     /// Returns the position of a cell in the sort order.
@@ -174,19 +160,10 @@ impl Cells {
         }
     }
 
-    /// Appends a copy of a cell from `others`, sharing its chunk.
-    pub(super) fn copy_from(&mut self, others: &Cells, number: usize) {
-        self.push_from(others, number, others.list[number].chunk.clone());
-    }
-
-    /// Appends a cell from `others`, where it must not be read any more. Unlike a copy, this does
-    /// not touch the chunk, which is rarely in the CPU cache.
+    /// Appends a cell from `others`, where it must not be read any more. This does not touch the
+    /// chunk, which is rarely in the CPU cache.
     pub(super) fn move_from(&mut self, others: &mut Cells, number: usize) {
         let chunk = others.list[number].chunk.take();
-        self.push_from(others, number, chunk);
-    }
-
-    fn push_from(&mut self, others: &Cells, number: usize, chunk: Option<Chunk>) {
         let cell = &others.list[number];
         let start = to_usize(cell.start);
         let len = to_usize(cell.key_len + if chunk.is_some() { 0 } else { cell.value_len });
@@ -196,6 +173,7 @@ impl Cells {
     }
 }
 
+#[inline]
 pub(super) fn to_usize(number: u32) -> usize {
     usize::try_from(number).expect("this program needs pointers of 32 bits or more")
 }

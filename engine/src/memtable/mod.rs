@@ -37,6 +37,7 @@
 mod cells;
 mod filter;
 mod leaf;
+mod run;
 pub(crate) mod sample;
 mod sorted;
 
@@ -52,9 +53,10 @@ use crate::table::hash;
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind, Found, FullRange, common_prefix_len, write_full_key};
 use crate::{BATCH_LEN_MAX, Index, Op, OpKind, Result, Value};
-use cells::{Cells, Chunk, NewCell, SearchKey};
+use cells::{Chunk, NewCell, SearchKey};
 use filter::Filter;
 use leaf::Leaf;
+use run::Run;
 use sample::{Sampler, WriteSamples};
 use sorted::{SortedCells, Visibility};
 
@@ -348,8 +350,8 @@ impl Memtable {
         MemtableCursor {
             memtable: Arc::clone(self),
             reader: Visibility { at: at.min(last), last },
-            run: Cells::default(),
-            next_run: Cells::default(),
+            run: Run::default(),
+            next_run: Run::default(),
             at: 0,
             run_len: RUN_LEN_MIN,
         }
@@ -461,9 +463,10 @@ const _: () = assert!(BATCH_LEN_MAX < 1 << 31);
 /// The number of cells that a cursor copies after a seek. Many seeks need only one or two.
 const RUN_LEN_MIN: usize = 4;
 /// The maximum number of cells that a cursor copies at once during a long scan.
-const RUN_LEN_MAX: usize = 256;
-/// A run that has copied more than this many bytes is followed by a shorter one.
-const RUN_BYTES_MAX: usize = 64 << 10;
+const RUN_LEN_MAX: usize = 128;
+/// A run that has copied more than this many bytes is followed by a shorter one. Like a chunk, a
+/// run stays in memory as long as one of its values does.
+const RUN_BYTES_MAX: usize = CHUNK_LEN_MAX;
 
 /// A cursor over a memtable for a reader at one index. It skips most of the cells that are shadowed
 /// at that index, and no others. It may or may not see cells inserted after it was created.
@@ -477,9 +480,9 @@ pub(crate) struct MemtableCursor {
     memtable: Arc<Memtable>,
     reader: Visibility,
     /// A copy of the cells around the position.
-    run: Cells,
+    run: Run,
     /// A buffer for the next run.
-    next_run: Cells,
+    next_run: Run,
     /// The position in `run`. It is out of bounds if the cursor is invalid.
     at: usize,
     /// The length of the next run.
@@ -501,8 +504,7 @@ impl MemtableCursor {
     /// Copies a run of cells and moves to the one nearest to `sought`.
     fn take(&mut self, from: RunStart, sought: &SearchKey<'_>) {
         let Self { reader, run_len, .. } = *self;
-        let run = &mut self.run;
-        run.clear();
+        let run = &mut self.run.rewrite(run_len);
 
         let directory = self.memtable.directory();
         let last = directory.leaves.len() - 1;
@@ -551,10 +553,12 @@ impl MemtableCursor {
         self.run_len = next_len.clamp(RUN_LEN_MIN, RUN_LEN_MAX);
     }
 
-    /// Takes the exhausted run and installs the other buffer for the next one.
-    fn exchange_run(&mut self) -> Cells {
-        let next = std::mem::take(&mut self.next_run);
-        std::mem::replace(&mut self.run, next)
+    /// Replaces the exhausted run with the one beside the current cell.
+    fn take_adjacent(&mut self, from: RunStart) {
+        let run = std::mem::replace(&mut self.run, std::mem::take(&mut self.next_run));
+        let Cell { key, index, .. } = run.cell(self.at).expect("the cursor is on a cell");
+        self.take(from, &SearchKey::new(key, index));
+        self.next_run = run;
     }
 }
 
@@ -576,35 +580,34 @@ impl Cursor for MemtableCursor {
         self.seek(&[], Index::NEWEST)
     }
 
+    #[inline]
     fn next(&mut self) -> Result<()> {
         if self.at + 1 < self.run.len() {
             self.at += 1;
         } else if self.at < self.run.len() {
-            let run = self.exchange_run();
-            self.take(RunStart::After, &run.search_key(self.at));
-            self.next_run = run;
+            self.take_adjacent(RunStart::After);
         }
         Ok(())
     }
 
+    #[inline]
     fn prev(&mut self) -> Result<()> {
         if self.at > 0 {
             self.at -= 1;
         } else if self.run.len() > 0 {
-            let run = self.exchange_run();
-            self.take(RunStart::Before, &run.search_key(0));
-            self.next_run = run;
+            self.take_adjacent(RunStart::Before);
         }
         Ok(())
     }
 
+    #[inline]
     fn cell(&self) -> Option<Cell<'_>> {
-        (self.at < self.run.len()).then(|| self.run.cell(self.at))
+        self.run.cell(self.at)
     }
 
-    fn value(&self) -> Value {
-        assert!(self.at < self.run.len(), "an invalid cursor has no value");
-        self.run.value(self.at)
+    #[inline]
+    fn share_value(&self, place: &mut Option<Value>) {
+        self.run.share_value(self.at, place);
     }
 }
 
@@ -843,7 +846,7 @@ mod tests {
         let mut cursor = memtable.cursor(Index::NEWEST);
         cursor.first().unwrap();
         while cursor.cell().is_some() {
-            assert!(cursor.run.bytes_len() <= 2 * RUN_BYTES_MAX);
+            assert!(cursor.run.bytes().len() <= 2 * RUN_BYTES_MAX);
             cursor.next().unwrap();
         }
     }

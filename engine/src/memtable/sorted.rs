@@ -13,6 +13,7 @@
 use std::cmp::Ordering as Order;
 
 use super::cells::{Cells, SearchKey, to_usize};
+use super::run::RunWriter;
 use crate::Index;
 use crate::types::key::padded;
 
@@ -61,6 +62,7 @@ impl SortedCells {
     }
 
     /// Returns the number of the cell at a sorted position.
+    #[inline]
     pub(super) fn number(&self, position: usize) -> usize {
         to_usize(self.order[position])
     }
@@ -178,6 +180,7 @@ impl SortedCells {
 
     /// Returns whether the cell at `position` is shadowed for a reader at `at`: the cell before it
     /// is a newer version of the same key, and is not too new for that reader.
+    #[inline]
     fn is_shadowed(&self, position: usize, at: Index) -> bool {
         let Some(before) = position.checked_sub(1) else { return false };
         if self.prefixes.get(position) != Some(&self.prefixes[before]) {
@@ -193,7 +196,7 @@ impl SortedCells {
         &self,
         mut position: usize,
         Visibility { at, last }: Visibility,
-        run: &mut Cells,
+        run: &mut RunWriter<'_>,
         len_max: usize,
     ) {
         while position < self.len() && run.len() < len_max {
@@ -213,7 +216,7 @@ impl SortedCells {
         &self,
         mut end: usize,
         Visibility { at, last }: Visibility,
-        run: &mut Cells,
+        run: &mut RunWriter<'_>,
         len_max: usize,
     ) {
         while end > 0 && run.len() < len_max {

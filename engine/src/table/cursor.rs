@@ -11,7 +11,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::format::block::{Block, EncodedCell};
+use super::format::block::{self, Block, EncodedCell, Malformed};
 use super::load::ReadMode;
 use super::read_ahead::ReadAhead;
 use super::reader::Table;
@@ -47,6 +47,8 @@ struct Position {
     number: usize,
     /// The bytes of the block.
     bytes: Arc<Vec<u8>>,
+    /// The offset at which the block's cells end.
+    cells_len: usize,
     /// The offset of the cell in the block.
     offset: usize,
     cell: CellFields,
@@ -62,6 +64,7 @@ struct CellFields {
 }
 
 impl From<EncodedCell<'_>> for CellFields {
+    #[inline]
     fn from(cell: EncodedCell<'_>) -> Self {
         Self { index: cell.index, kind: cell.kind, value: cell.value }
     }
@@ -130,10 +133,25 @@ impl TableCursor {
         }
         let bytes = self.load(number)?;
         self.key.clear();
-        let cell = Block::new(&bytes).and_then(|block| block.step(0, &mut self.key));
-        let cell = cell.map_err(|malformed| self.table.malformed(number, malformed))?.into();
-        self.at = Some(Position { number, bytes, offset: 0, cell });
+        let malformed = |malformed| self.table.malformed(number, malformed);
+        let block = Block::new(&bytes).map_err(malformed)?;
+        let cells_len = block.cells_len();
+        let cell = block.step(0, &mut self.key).map_err(malformed)?.into();
+        self.at = Some(Position { number, bytes, cells_len, offset: 0, cell });
         Ok(())
+    }
+
+    /// Makes the cursor invalid, and returns the error for block `number`.
+    #[cold]
+    fn fail(&mut self, number: usize, malformed: Malformed) -> Result<()> {
+        self.at = None;
+        Err(self.table.malformed(number, malformed))
+    }
+
+    /// Returns whether the cursor is on a cell.
+    #[inline]
+    pub(crate) fn is_valid(&self) -> bool {
+        self.at.is_some()
     }
 
     /// Moves to the last cell.
@@ -152,10 +170,11 @@ impl TableCursor {
     fn enter_last_before(&mut self, number: usize, bytes: Arc<Vec<u8>>, end: usize) -> Result<()> {
         let malformed = |malformed| self.table.malformed(number, malformed);
         let block = Block::new(&bytes).map_err(malformed)?;
-        let found = block.last_before(end.min(block.cells_len()), &mut self.key);
+        let cells_len = block.cells_len();
+        let found = block.last_before(end.min(cells_len), &mut self.key);
         let (offset, cell) = found.map_err(malformed)?;
         let cell = cell.into();
-        self.at = Some(Position { number, bytes, offset, cell });
+        self.at = Some(Position { number, bytes, cells_len, offset, cell });
         Ok(())
     }
 }
@@ -182,8 +201,9 @@ impl Cursor for TableCursor {
         self.key.clear();
         self.key.extend_from_slice(&key[..cell.shared]);
         self.key.extend_from_slice(cell.suffix);
+        let cells_len = block.cells_len();
         let cell = cell.into();
-        self.at = Some(Position { number, bytes, offset, cell });
+        self.at = Some(Position { number, bytes, cells_len, offset, cell });
 
         // An ingested table stores a placeholder index, so the search may have found a cell whose
         // real index is above `index`. That cell sorts before the sought position.
@@ -203,24 +223,21 @@ impl Cursor for TableCursor {
         self.seek(&table.meta().smallest, Index::NEWEST)
     }
 
+    #[inline]
     fn next(&mut self) -> Result<()> {
         let Some(at) = &mut self.at else { return Ok(()) };
         let number = at.number;
         let offset = at.cell.value.end;
-        let step = match Block::new(at.bytes.as_slice()) {
-            Ok(block) if offset == block.cells_len() => return self.enter_first_of(number + 1),
-            block => block.and_then(|block| block.step(offset, &mut self.key)).map(Into::into),
-        };
-        match step {
+        if offset == at.cells_len {
+            return self.enter_first_of(number + 1);
+        }
+        match block::step(&at.bytes[..at.cells_len], offset, &mut self.key) {
             Ok(cell) => {
                 at.offset = offset;
-                at.cell = cell;
+                at.cell = cell.into();
                 Ok(())
             }
-            Err(malformed) => {
-                self.at = None;
-                Err(self.table.malformed(number, malformed))
-            }
+            Err(malformed) => self.fail(number, malformed),
         }
     }
 
@@ -237,6 +254,7 @@ impl Cursor for TableCursor {
         Ok(())
     }
 
+    #[inline]
     fn cell(&self) -> Option<Cell<'_>> {
         let at = self.at.as_ref()?;
         let value = at.bytes.as_slice().get(at.cell.value.clone()).unwrap_or(&[]);
@@ -244,8 +262,9 @@ impl Cursor for TableCursor {
         Some(Cell { key: &self.key, index, kind: at.cell.kind, value })
     }
 
-    fn value(&self) -> Value {
+    #[inline]
+    fn share_value(&self, place: &mut Option<Value>) {
         let at = self.at.as_ref().expect("the cursor is on a cell");
-        Value::new(at.bytes.clone(), at.cell.value.clone())
+        Value::share(place, &at.bytes, at.cell.value.clone());
     }
 }

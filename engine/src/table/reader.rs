@@ -858,7 +858,7 @@ fn search_block(
     let value = if cell.value.len() <= COPIED_LEN_MAX.max(bytes.len() / SHARED_BLOCK_FACTOR_MAX) {
         Value::tail_of(bytes[cell.value].into(), 0)
     } else {
-        Value::new(bytes.clone(), cell.value)
+        Value::in_buffer(Arc::clone(bytes), cell.value)
     };
     Ok(Some(Found { index: cell.index, kind: cell.kind, value }))
 }

@@ -4,7 +4,7 @@
 //!
 //! - [`lsm`] holds the state and applies batches, and `ingest` adds whole tables.
 //! - [`work`] runs flushes and compactions, and `reclaim` decides when to flush early.
-//! - [`view`] and [`visible`] serve reads, with help from `dead_ranges`.
+//! - [`view`], [`scan`] and [`visible`] serve reads, with help from `dead_ranges`.
 //! - [`multi_get`] keeps the disk reads of many lookups in flight together.
 //! - `puts_since` tells whether a range has been written since an index.
 //! - [`scrub`] looks for latent corruption, and [`verify`] checks every file at once.
@@ -18,6 +18,7 @@ pub(crate) mod multi_get;
 mod puts_since;
 mod reclaim;
 mod salvage;
+pub(crate) mod scan;
 pub(crate) mod scrub;
 mod stats;
 pub(crate) mod verify;

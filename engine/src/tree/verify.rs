@@ -81,7 +81,8 @@ fn follow_all(
     cursor.first()?;
     while let Some(cell) = cursor.cell() {
         if cell.kind == CellKind::Pointer {
-            version.follow(cell.key, cell.index, cell.value, ReadMode::Background)?;
+            let len = pointer::value_len(cell.value);
+            version.follow(cell.key, cell.index, len, ReadMode::Background)?;
             let file = version.values.covering(cell.index).expect("the value was found");
             *live.entry(file.table.meta().id).or_default() += pointer::pointed(&cell);
             pointed += pointer::pointed(&cell);

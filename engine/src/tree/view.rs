@@ -18,12 +18,13 @@ use crate::stats::StripedCount;
 use crate::table::ReadMode;
 use crate::table::pointer;
 use crate::tree::dead_ranges::DeadRanges;
-use crate::tree::visible::{Step, Visible};
+use crate::tree::scan::{Scan, Source};
+use crate::tree::visible::{Plan, Visible};
 use crate::types::key::full_key;
 use crate::types::key::{CellKind, Found, FullRange};
 use crate::types::keyspace::{KeyspaceName, Keyspaces};
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
-use crate::{Index, KeyspaceId, Pair, Range, Read, Result, ScanItem, Value, Wanted};
+use crate::{Direction, Index, KeyspaceId, Pair, Range, Read, Result, ScanItem, Value, Wanted};
 
 /// The memtables and tables at one moment. A state is immutable, except that its active memtable
 /// grows.
@@ -80,7 +81,7 @@ impl State {
         let full_key = full_key(keyspace, key);
         let newest = self.newest_in(mode, &full_key, at)?;
         match wanted {
-            Wanted::Value => self.visible_value_in(mode, &full_key, newest),
+            Wanted::Value => self.visible_value(mode, &full_key, newest),
             Wanted::Presence => {
                 Ok(self.visible_len(&full_key, newest)?.map(|_| Value::tail_of(Arc::default(), 0)))
             }
@@ -92,26 +93,20 @@ impl State {
     /// # Errors
     ///
     /// If the cell is a pointer whose value cannot be read.
-    pub(crate) fn visible_value(
-        &self,
-        full_key: &[u8],
-        newest: Option<Found>,
-    ) -> Result<Option<Value>> {
-        self.visible_value_in(self.mode, full_key, newest)
-    }
-
-    fn visible_value_in(
+    fn visible_value(
         &self,
         mode: ReadMode,
         full_key: &[u8],
         newest: Option<Found>,
     ) -> Result<Option<Value>> {
-        let newest = newest.filter(|found| !self.is_hidden(full_key, found));
+        let newest = newest.filter(|found| !self.hides(full_key, found.index));
         let Some(Found { index, kind, value }) = newest else { return Ok(None) };
         match kind {
             CellKind::Put => Ok(Some(value)),
             CellKind::Delete => Ok(None),
-            CellKind::Pointer => self.version.follow(full_key, index, &value, mode).map(Some),
+            CellKind::Pointer => {
+                self.version.follow(full_key, index, pointer::value_len(&value), mode).map(Some)
+            }
         }
     }
 
@@ -125,13 +120,14 @@ impl State {
             && found.kind == CellKind::Pointer
             && let Some(len) = pointer::value_len(&found.value)
         {
-            return Ok((!self.is_hidden(full_key, found)).then_some(len));
+            return Ok((!self.hides(full_key, found.index)).then_some(len));
         }
-        Ok(self.visible_value(full_key, newest)?.map(|value| value.len()))
+        Ok(self.visible_value(self.mode, full_key, newest)?.map(|value| value.len()))
     }
 
-    fn is_hidden(&self, full_key: &[u8], found: &Found) -> bool {
-        self.range_tombstone(full_key).is_some_and(|tombstone| found.index < tombstone.index)
+    /// Returns whether a range tombstone hides the cell of `full_key` at `index`.
+    pub(crate) fn hides(&self, full_key: &[u8], index: Index) -> bool {
+        self.range_tombstone(full_key).is_some_and(|tombstone| index < tombstone.index)
     }
 
     /// Records that the entry at `index` deletes `range`.
@@ -143,11 +139,19 @@ impl State {
 
     /// Returns the newest range tombstone that covers `full_key`.
     pub(crate) fn range_tombstone(&self, full_key: &[u8]) -> Option<&RangeTombstone> {
+        self.range_tombstone_sets().find_map(|tombstones| tombstones.covering(full_key))
+    }
+
+    pub(crate) fn has_range_tombstones(&self) -> bool {
+        self.range_tombstone_sets().any(|tombstones| !tombstones.is_empty())
+    }
+
+    /// Iterates over the sets of range tombstones, newest first.
+    fn range_tombstone_sets(&self) -> impl Iterator<Item = &RangeTombstones> {
         let sealed = self.sealed.iter().map(|sealed| &sealed.range_tombstones);
-        let mut sets = std::iter::once(&self.range_tombstones)
+        std::iter::once(&self.range_tombstones)
             .chain(sealed)
-            .chain([&self.version.range_tombstones]);
-        sets.find_map(|tombstones| tombstones.covering(full_key))
+            .chain([&self.version.range_tombstones])
     }
 
     /// Returns the newest cell of `full_key` at or below `at`.
@@ -190,60 +194,15 @@ impl State {
         std::iter::once(&self.active).chain(self.sealed.iter().map(|sealed| &sealed.memtable))
     }
 
-    /// Returns a cursor for a reader at `at`. It finds every cell within `range`, but may miss
-    /// cells outside it. It keeps its memtables and tables alive.
-    pub(crate) fn cursor(&self, at: Index, range: &FullRange) -> MergeCursor {
-        self.cursor_in(self.mode, at, range)
-    }
-
-    fn cursor_in(&self, mode: ReadMode, at: Index, range: &FullRange) -> MergeCursor {
+    /// Returns a cursor for a scan. It finds every cell within the plan's range, but may miss cells
+    /// outside it. It keeps its memtables and tables alive.
+    pub(crate) fn cursor(&self, plan: &Plan) -> MergeCursor<Source> {
         // An empty memtable has one leaf, for whose lock all scans would contend.
         let filled = self.memtables().filter(|memtable| !memtable.is_empty());
-        let in_memory = filled.map(|memtable| Box::new(memtable.cursor(at)) as _);
-        let in_tables = self.version.cursors(range, mode).map(|cursor| Box::new(cursor) as _);
-        MergeCursor::new(in_memory.chain(in_tables).collect())
-    }
-}
-
-/// An iterator over a range of a [`View`] that borrows nothing. It ends after its first error.
-pub struct Scan(Visible<Arc<State>, MergeCursor>);
-
-impl Scan {
-    /// Returns the next key and the length of its value, without reading a value file.
-    pub fn next_len(&mut self) -> Option<Result<(Vec<u8>, usize)>> {
-        self.0.next_len()
-    }
-}
-
-impl Iterator for Scan {
-    type Item = Result<Pair>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.0.next()
-    }
-}
-
-/// A [`Scan`] whose steps do a bounded amount of work. See [`View::pausing_scan`].
-///
-/// A step subtracts each deleted key that it passes from `skips_left`, and pauses at 0. The next
-/// step continues from there. The scan ends after its first error.
-pub struct PausingScan {
-    visible: Visible<Arc<State>, MergeCursor>,
-    mode: ReadMode,
-}
-
-impl PausingScan {
-    /// Returns the next key and its value.
-    pub fn next_value(&mut self, skips_left: &mut usize) -> Option<Result<Step<Value>>> {
-        let mode = self.mode;
-        self.visible.next_or_pause(skips_left, |state: &State, key: &[u8], newest| {
-            state.visible_value_in(mode, key, newest)
-        })
-    }
-
-    /// Returns the next key and the length of its value, without reading a value file.
-    pub fn next_len(&mut self, skips_left: &mut usize) -> Option<Result<Step<usize>>> {
-        self.visible.next_or_pause(skips_left, State::visible_len)
+        let mut sources = Vec::with_capacity(self.sealed.len() + 1 + self.version.runs().len());
+        sources.extend(filled.map(|memtable| Source::Memtable(memtable.cursor(plan.at))));
+        sources.extend(self.version.cursors(&plan.range, plan.mode).map(Source::Run));
+        MergeCursor::new(sources)
     }
 }
 
@@ -316,22 +275,37 @@ impl View {
 
     /// Like [`Read::range`], but the iterator can outlive the view and move to another thread.
     pub fn scan(&self, keyspace: KeyspaceId, range: &Range) -> Scan {
-        let state = Arc::clone(&self.state);
-        Scan(Visible::new(State::cursor, state, self.index, keyspace, range))
+        Scan::new(Arc::clone(&self.state), self.plan(keyspace, range))
     }
 
-    /// Like [`scan`](View::scan), for a thread that has other work too. Unless the scan `may_wait`,
-    /// it fails with [`Error::NotInMemory`](crate::Error::NotInMemory) where it would need the
-    /// disk.
-    pub fn pausing_scan(&self, keyspace: KeyspaceId, range: &Range, may_wait: bool) -> PausingScan {
+    /// Like [`scan`](View::scan), for the keys from `start` up to but excluding `end`. Unless the
+    /// scan `may_wait`, it fails with [`Error::NotInMemory`](crate::Error::NotInMemory) where it
+    /// would need the disk.
+    pub fn scan_between(
+        &self,
+        keyspace: KeyspaceId,
+        (start, end): (&[u8], Option<&[u8]>),
+        direction: Direction,
+        may_wait: bool,
+    ) -> Scan {
+        let mut range = FullRange::default();
+        range.set(keyspace, start, end);
         let mode = if may_wait { self.state.mode } else { ReadMode::InMemory };
-        let cursor = |state: &State, at, range: &FullRange| state.cursor_in(mode, at, range);
-        let state = Arc::clone(&self.state);
-        PausingScan { visible: Visible::new(cursor, state, self.index, keyspace, range), mode }
+        Scan::new(
+            Arc::clone(&self.state),
+            Plan { at: self.index, keyspace, range, direction, mode },
+        )
     }
 
-    fn visible(&self, keyspace: KeyspaceId, range: &Range) -> Visible<&State, MergeCursor> {
-        Visible::new(State::cursor, self.state(), self.index, keyspace, range)
+    pub(super) fn plan(&self, keyspace: KeyspaceId, range: &Range) -> Plan {
+        let direction = range.direction;
+        let range = FullRange::new(keyspace, range);
+        Plan { at: self.index, keyspace, range, direction, mode: self.state.mode }
+    }
+
+    fn visible(&self, keyspace: KeyspaceId, range: &Range) -> Visible<&State, MergeCursor<Source>> {
+        let plan = self.plan(keyspace, range);
+        Visible::new(self.state.cursor(&plan), self.state(), plan)
     }
 
     /// Returns the length of the value of `key`, without reading a value file.
@@ -452,8 +426,8 @@ impl Read for View {
         skip_limit: usize,
     ) -> Box<dyn Iterator<Item = Result<ScanItem>> + 'a> {
         let mut scan = self.visible(keyspace, &range);
-        scan.limit_skips(skip_limit);
-        Box::new(std::iter::from_fn(move || scan.next_item()))
+        let mut skips_left = skip_limit.max(1);
+        Box::new(std::iter::from_fn(move || scan.next_item(&mut skips_left)))
     }
 }
 

@@ -7,14 +7,16 @@
 //! scans can seek past them too. When a scan meets keys that a range tombstone hides, the cursors
 //! of all tables that are older than the tombstone seek to its end.
 //!
-//! Every scan of a `View` is a `Visible`.
+//! Every scan of a `View` is a `Visible`. It lends each pair, and allocates nothing for it: the key
+//! is in a buffer that is reused, and the value shares the memory of its block or memtable.
 
-use std::ops::Deref;
+use std::ops::{Bound, Deref};
 
 use super::view::State;
+use crate::table::{ReadMode, pointer};
 use crate::types::cursor::Cursor;
-use crate::types::key::{Cell, CellKind, Found, FullRange, KEYSPACE_LEN, successor};
-use crate::{Direction, Index, KeyspaceId, Pair, Range, Result, ScanItem};
+use crate::types::key::{CellKind, FullRange, KEYSPACE_LEN, keyspace_of, successor};
+use crate::{Direction, Index, KeyspaceId, Pair, Range, Result, ScanItem, Value};
 
 /// The number of steps over versions of one key after which a seek is cheaper.
 const VERSION_STEPS_MAX: usize = 8;
@@ -27,200 +29,270 @@ const LOOKUP_AFTER: usize = 4;
 /// pieces lets a long scan contribute before concurrent writes make its index too old.
 const RECORD_EVERY: usize = 32;
 
-/// Turns a full key and its newest cell into the value or its length, or into `None` if the key is
-/// deleted.
-pub(crate) trait Resolve<T>: Fn(&State, &[u8], Option<Found>) -> Result<Option<T>> {}
+/// The outcome of a step of a [`Scan`](crate::Scan).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// The scan is on a pair.
+    Found,
+    /// The scan may skip no more deleted keys. Its key is the first that it has not examined, and
+    /// the next step continues there.
+    Paused,
+    /// The range has no further pair.
+    Ended,
+}
 
-impl<T, F: Fn(&State, &[u8], Option<Found>) -> Result<Option<T>>> Resolve<T> for F {}
+/// The keys that a scan visits, and the way in which it reads them.
+pub(crate) struct Plan {
+    pub at: Index,
+    pub keyspace: KeyspaceId,
+    pub range: FullRange,
+    pub direction: Direction,
+    pub mode: ReadMode,
+}
 
-/// A step of a [`PausingScan`](crate::PausingScan).
-#[derive(Debug)]
-pub enum Step<T> {
-    /// A key, with its value or the length of its value.
-    Found(Vec<u8>, T),
-    /// The scan may skip no more deleted keys. This is the first key that it has not examined.
-    Paused(Vec<u8>),
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Unstarted,
+    Running,
+    /// After the last pair or an error.
+    Ended,
+}
+
+/// The visible version of a key, which is not a tombstone.
+#[derive(Clone, Copy)]
+struct Newest {
+    index: Index,
+    is_pointer: bool,
+    /// The length of the value, or `None` for a malformed pointer.
+    len: Option<usize>,
 }
 
 /// Iterates over the visible pairs in a range of one keyspace.
 pub(crate) struct Visible<S, C> {
+    /// It is on the first cell after the versions of `key`.
     cursor: C,
     /// The state that the cursor reads.
     state: S,
-    at: Index,
-    keyspace: KeyspaceId,
-    direction: Direction,
-    range: FullRange,
-    /// The full key that was examined last.
+    plan: Plan,
+    stage: Stage,
+    reads_values: bool,
+    has_range_tombstones: bool,
+    /// The full key that was reached last. It is empty before the first.
     key: Vec<u8>,
+    /// The value of the current pair, if the scan reads values.
+    value: Option<Value>,
+    value_len: usize,
     /// The number of consecutive deleted keys just before the cursor.
     deleted_count: usize,
     /// The bound at which the unrecorded part of that run begins: its inclusive start in a forward
-    /// scan, and its exclusive end in a backward one.
+    /// scan, and its exclusive end in a backward one. It is empty until the run has a key, unless
+    /// the run continues a dead range.
     deleted_from: Vec<u8>,
-    /// The number of deleted keys that may still be skipped.
-    skips_left: usize,
-    has_started: bool,
-    /// Set after the last pair, a pause or an error.
-    has_ended: bool,
+    /// Whether a pair was found since the start of the range.
+    has_found: bool,
 }
 
 impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
-    /// Prepares to scan `range` as of `at`. `cursor` works like [`State::cursor`].
-    pub(crate) fn new(
-        cursor: impl FnOnce(&State, Index, &FullRange) -> C,
-        state: S,
-        at: Index,
-        keyspace: KeyspaceId,
-        range: &Range,
-    ) -> Self {
-        let full_range = FullRange::new(keyspace, range);
+    /// Prepares a scan. `cursor` must be like that of [`State::cursor`].
+    pub(crate) fn new(cursor: C, state: S, plan: Plan) -> Self {
         Self {
-            cursor: cursor(&state, at, &full_range),
+            cursor,
+            has_range_tombstones: state.has_range_tombstones(),
             state,
-            at,
-            keyspace,
-            direction: range.direction,
-            range: full_range,
+            plan,
+            stage: Stage::Unstarted,
+            reads_values: true,
             key: Vec::new(),
+            value: None,
+            value_len: 0,
             deleted_count: 0,
             deleted_from: Vec::new(),
-            skips_left: usize::MAX,
-            has_started: false,
-            has_ended: false,
+            has_found: false,
         }
     }
 
-    /// Makes [`next_item`](Visible::next_item) pause after skipping `limit` deleted keys.
-    pub(crate) fn limit_skips(&mut self, limit: usize) {
-        self.skips_left = limit.max(1);
+    /// Starts again, after `change` has altered the plan and fitted the cursor to it.
+    pub(crate) fn restart(&mut self, change: impl FnOnce(&State, &mut Plan, &mut C)) {
+        change(&self.state, &mut self.plan, &mut self.cursor);
+        self.stage = Stage::Unstarted;
+        self.key.clear();
+        self.deleted_count = 0;
+        self.deleted_from.clear();
+        self.has_found = false;
     }
 
-    /// Returns the next pair, or the key at which the scan paused.
-    pub(crate) fn next_item(&mut self) -> Option<Result<ScanItem>> {
-        Some(self.next_with(State::visible_value)?.map(|step| match step {
-            Step::Found(key, value) => ScanItem::Pair((key, value)),
-            Step::Paused(resume_at) => ScanItem::Paused { resume_at },
-        }))
+    /// Makes later steps find only the lengths of values, which needs no value file.
+    pub(crate) fn skip_values(&mut self) {
+        self.reads_values = false;
+        self.value = None;
     }
 
-    /// Returns the next key and the length of its value.
-    pub(crate) fn next_len(&mut self) -> Option<Result<(Vec<u8>, usize)>> {
-        Some(self.next_with(State::visible_len)?.map(|step| match step {
-            Step::Found(key, len) => (key, len),
-            Step::Paused(_) => unreachable!("a scan with a limit is read with `next_item`"),
-        }))
-    }
+    /// Returns the part of the range that starts with the key that was reached last.
+    pub(crate) fn rest(&self) -> Range {
+        let Plan { keyspace, range, direction, .. } = &self.plan;
+        let end = Some(&range.end).filter(|end| keyspace_of(end) == Some(*keyspace));
+        let end = end.map(|end| &end[KEYSPACE_LEN..]);
+        let mut rest = Range::half_open(&range.start[KEYSPACE_LEN..], end);
+        rest.direction = *direction;
 
-    /// Takes a step that subtracts each deleted key from `skips_left`, and pauses at 0. Unlike
-    /// after [`limit_skips`](Visible::limit_skips), the scan can continue after a pause.
-    pub(crate) fn next_or_pause<T>(
-        &mut self,
-        skips_left: &mut usize,
-        resolve: impl Resolve<T>,
-    ) -> Option<Result<Step<T>>> {
-        self.skips_left = *skips_left;
-        let step = self.next_with(resolve);
-        *skips_left = self.skips_left;
-        self.has_ended = !matches!(step, Some(Ok(_)));
-        step
-    }
-
-    fn next_with<T>(&mut self, resolve: impl Resolve<T>) -> Option<Result<Step<T>>> {
-        if self.has_ended {
-            return None;
+        if let Some(key) = self.key() {
+            let bound =
+                if *direction == Direction::Forward { &mut rest.start } else { &mut rest.end };
+            *bound = Bound::Included(key.to_vec());
         }
-        let step = self.advance(resolve).transpose();
-        self.has_ended = !matches!(step, Some(Ok(Step::Found(..))));
-        step
+        rest
     }
 
-    fn advance<T>(&mut self, resolve: impl Resolve<T>) -> Result<Option<Step<T>>> {
-        if !self.has_started {
-            self.has_started = true;
-            self.state.check()?;
-            if !self.state.keyspaces.is_live(self.keyspace) {
-                return Ok(None);
+    /// Returns the key that was reached last, or `None` before the first.
+    #[inline]
+    pub(crate) fn key(&self) -> Option<&[u8]> {
+        self.key.get(KEYSPACE_LEN..)
+    }
+
+    #[inline]
+    pub(crate) fn value(&self) -> Option<&Value> {
+        self.value.as_ref()
+    }
+
+    #[inline]
+    pub(crate) fn value_len(&self) -> usize {
+        self.value_len
+    }
+
+    /// Takes a step, and returns a copy of its pair or of the key at which it has paused. The scan
+    /// ends after a pause.
+    pub(crate) fn next_item(&mut self, skips_left: &mut usize) -> Option<Result<ScanItem>> {
+        let key = |scan: &Self| scan.key[KEYSPACE_LEN..].to_vec();
+        match self.step(skips_left) {
+            Ok(Step::Found) => {
+                let value = self.value.clone().expect("the scan reads values");
+                Some(Ok(ScanItem::Pair((key(self), value))))
             }
-            let bound = match self.direction {
-                Direction::Forward => self.range.start.clone(),
-                Direction::Backward => self.range.end.clone(),
-            };
-            self.seek_to(bound)?;
+            Ok(Step::Paused) => {
+                self.stage = Stage::Ended;
+                Some(Ok(ScanItem::Paused { resume_at: key(self) }))
+            }
+            Ok(Step::Ended) => None,
+            Err(error) => Some(Err(error)),
+        }
+    }
+
+    /// Moves to the next pair. Subtracts each deleted key from `skips_left`, and pauses at 0.
+    #[inline]
+    pub(crate) fn step(&mut self, skips_left: &mut usize) -> Result<Step> {
+        if self.stage != Stage::Running && !self.start()? {
+            return Ok(Step::Ended);
+        }
+        let step = match self.plan.direction {
+            Direction::Forward => self.advance::<true>(skips_left),
+            Direction::Backward => self.advance::<false>(skips_left),
+        };
+        if !matches!(step, Ok(Step::Found | Step::Paused)) {
+            self.stage = Stage::Ended;
+        }
+        step
+    }
+
+    /// Seeks to the start of the range, unless the scan has ended. Returns whether it is running.
+    #[inline(never)]
+    fn start(&mut self) -> Result<bool> {
+        if std::mem::replace(&mut self.stage, Stage::Ended) == Stage::Ended {
+            return Ok(false);
+        }
+        self.state.check()?;
+        let Plan { keyspace, range, direction, .. } = &self.plan;
+        if range.start >= range.end || !self.state.keyspaces.is_live(*keyspace) {
+            return Ok(false);
         }
 
+        match direction {
+            Direction::Forward => self.cursor.seek(&range.start, Index::NEWEST)?,
+            Direction::Backward => self.cursor.seek_before(&range.end, Index::NEWEST)?,
+        }
+        self.stage = Stage::Running;
+        Ok(true)
+    }
+
+    #[inline(always)]
+    fn advance<const IS_FORWARD: bool>(&mut self, skips_left: &mut usize) -> Result<Step> {
         while let Some(cell) = self.cursor.cell() {
-            let is_in_range = match self.direction {
-                Direction::Forward => cell.key < &self.range.end[..],
-                Direction::Backward => cell.key >= &self.range.start[..],
-            };
+            let FullRange { start, end } = &self.plan.range;
+            let is_in_range = if IS_FORWARD { cell.key < &end[..] } else { cell.key >= &start[..] };
             if !is_in_range {
                 break;
             }
-            if self.skips_left == 0 {
-                return Ok(Some(Step::Paused(cell.key[KEYSPACE_LEN..].to_vec())));
-            }
-
             self.key.clear();
             self.key.extend_from_slice(cell.key);
-            let newest = match self.direction {
-                Direction::Forward => self.read_key_forward()?,
-                Direction::Backward => self.read_key_backward()?,
-            };
-            match resolve(&self.state, &self.key, newest)? {
-                Some(value) => {
-                    self.deleted_count = 0;
-                    self.start_run_after_key();
-                    return Ok(Some(Step::Found(self.key[KEYSPACE_LEN..].to_vec(), value)));
-                }
-                None => self.skip_deleted_key()?,
+            if *skips_left == 0 {
+                return Ok(Step::Paused);
             }
+
+            let newest =
+                if IS_FORWARD { self.read_key_forward()? } else { self.read_key_backward()? };
+            if let Some(newest) = newest
+                && !(self.has_range_tombstones && self.state.hides(&self.key, newest.index))
+            {
+                self.arrive_at(newest)?;
+                return Ok(Step::Found);
+            }
+            *skips_left -= 1;
+            self.skip_deleted_key()?;
         }
-        Ok(None)
+        Ok(Step::Ended)
     }
 
-    /// Moves to the first cell beyond `bound` in the scan's direction, and starts a new run there.
-    fn seek_to(&mut self, bound: Vec<u8>) -> Result<()> {
+    /// Makes `self.key` the current pair.
+    #[inline(always)]
+    fn arrive_at(&mut self, Newest { index, is_pointer, len }: Newest) -> Result<()> {
+        // Following a malformed pointer gives its error.
+        if is_pointer && (self.reads_values || len.is_none()) {
+            self.value = Some(self.state.version.follow(&self.key, index, len, self.plan.mode)?);
+        }
+        self.value_len = len.unwrap_or_default();
         self.deleted_count = 0;
-        self.deleted_from = bound;
-        match self.direction {
-            Direction::Forward => self.cursor.seek(&self.deleted_from, Index::NEWEST),
-            Direction::Backward => self.cursor.seek_before(&self.deleted_from, Index::NEWEST),
+        self.deleted_from.clear();
+        self.has_found = true;
+        Ok(())
+    }
+
+    /// Returns whether the cursor is on a version of `self.key`.
+    #[inline(always)]
+    fn is_on_key(&self) -> bool {
+        self.cursor.cell().is_some_and(|cell| is_same(cell.key, &self.key))
+    }
+
+    /// Returns whether the cell under the cursor is too new for the reader.
+    #[inline(always)]
+    fn is_too_new(&self) -> bool {
+        self.cursor.cell().is_some_and(|cell| cell.index > self.plan.at)
+    }
+
+    /// Takes the cell under the cursor, unless it is a tombstone.
+    #[inline(always)]
+    fn take_cell(&mut self) -> Option<Newest> {
+        let cell = self.cursor.cell()?;
+        let len = match cell.kind {
+            CellKind::Delete => return None,
+            CellKind::Pointer => pointer::value_len(cell.value),
+            CellKind::Put => Some(cell.value.len()),
+        };
+        let newest = Newest { index: cell.index, is_pointer: cell.kind == CellKind::Pointer, len };
+        if self.reads_values && !newest.is_pointer {
+            self.cursor.share_value(&mut self.value);
         }
-    }
-
-    fn start_run_after_key(&mut self) {
-        self.deleted_from.clone_from(&self.key);
-        if self.direction == Direction::Forward {
-            self.deleted_from.push(0);
-        }
-    }
-
-    /// Returns the cell under the cursor if it is a version of `self.key`.
-    fn version(&self) -> Option<Cell<'_>> {
-        self.cursor.cell().filter(|cell| cell.key == self.key)
-    }
-
-    /// Takes `cell`, which is under the cursor, unless it is a tombstone.
-    fn found(&self, Cell { index, kind, .. }: Cell<'_>) -> Option<Found> {
-        (kind != CellKind::Delete).then(|| Found { index, kind, value: self.cursor.value() })
+        Some(newest)
     }
 
     /// Moves forward past all versions of `self.key` and returns the visible one.
-    fn read_key_forward(&mut self) -> Result<Option<Found>> {
-        let mut steps = 0;
-        let newest = loop {
-            match self.version() {
-                None => return Ok(None),
-                Some(cell) if cell.index <= self.at => break self.found(cell),
-                Some(_) if steps < VERSION_STEPS_MAX => self.cursor.next()?,
-                Some(_) => self.cursor.seek(&self.key, self.at)?,
-            }
-            steps += 1;
-        };
+    #[inline(always)]
+    fn read_key_forward(&mut self) -> Result<Option<Newest>> {
+        if self.is_too_new() && !self.pass_new_versions()? {
+            return Ok(None);
+        }
+        let newest = self.take_cell();
         for _ in 0..VERSION_STEPS_MAX {
             self.cursor.next()?;
-            if self.version().is_none() {
+            if !self.is_on_key() {
                 return Ok(newest);
             }
         }
@@ -228,60 +300,113 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
         Ok(newest)
     }
 
+    /// Moves forward past the versions of `self.key` that are too new for the reader. Returns
+    /// whether there is an older one.
+    #[inline(never)]
+    fn pass_new_versions(&mut self) -> Result<bool> {
+        let mut steps = 0;
+        while self.is_on_key() && self.is_too_new() {
+            if steps < VERSION_STEPS_MAX {
+                self.cursor.next()?;
+            } else {
+                self.cursor.seek(&self.key, self.plan.at)?;
+            }
+            steps += 1;
+        }
+        Ok(self.is_on_key())
+    }
+
     /// Moves backward past all versions of `self.key`, oldest first, and returns the visible one.
-    fn read_key_backward(&mut self) -> Result<Option<Found>> {
+    #[inline(always)]
+    fn read_key_backward(&mut self) -> Result<Option<Newest>> {
         let mut newest = None;
         for _ in 0..VERSION_STEPS_MAX {
-            let Some(cell) = self.version() else { return Ok(newest) };
-            if cell.index <= self.at {
-                newest = self.found(cell);
+            if !self.is_too_new() {
+                newest = self.take_cell();
             }
             self.cursor.prev()?;
+            if !self.is_on_key() {
+                return Ok(newest);
+            }
         }
+
         // The key has many versions. Seek to the visible one, and then to the previous key.
-        self.cursor.seek(&self.key, self.at)?;
-        newest = self.version().and_then(|cell| self.found(cell));
+        self.cursor.seek(&self.key, self.plan.at)?;
+        newest = if self.is_on_key() { self.take_cell() } else { None };
         self.cursor.seek_before(&self.key, Index::NEWEST)?;
         Ok(newest)
     }
 
     /// Accounts for `self.key` having no visible value, and seeks past keys known to have none.
     fn skip_deleted_key(&mut self) -> Result<()> {
-        self.skips_left -= 1;
+        let Plan { at, direction, .. } = self.plan;
+        if self.deleted_from.is_empty() {
+            self.begin_run();
+        }
         self.deleted_count += 1;
 
         if self.deleted_count.is_multiple_of(LOOKUP_AFTER)
             && let Some(tombstone) = self.state.range_tombstone(&self.key)
         {
-            self.cursor.skip_hidden(tombstone, self.direction)?;
+            self.cursor.skip_hidden(tombstone, direction)?;
         }
 
         let should_record = self.deleted_count.is_multiple_of(RECORD_EVERY);
         if self.deleted_count != LOOKUP_AFTER && !should_record {
             return Ok(());
         }
-        let skip_to = self.state.dead_ranges.skip(&self.key, self.at, self.direction);
+        let skip_to = self.state.dead_ranges.skip(&self.key, at, direction);
         // A short run that leads into a dead range is recorded too, so that the two can merge.
         if should_record || skip_to.is_some() {
-            let from = std::mem::take(&mut self.deleted_from);
-            let run = match self.direction {
-                Direction::Forward => FullRange { start: from, end: successor(&self.key) },
-                Direction::Backward => FullRange { start: self.key.clone(), end: from },
-            };
-            self.state.dead_ranges.record(run, self.at);
-            self.start_run_after_key();
+            self.record_run();
         }
-        skip_to.map_or(Ok(()), |bound| self.seek_to(bound))
+
+        let Some(bound) = skip_to else { return Ok(()) };
+        self.deleted_count = 0;
+        self.deleted_from = bound;
+        match direction {
+            Direction::Forward => self.cursor.seek(&self.deleted_from, Index::NEWEST),
+            Direction::Backward => self.cursor.seek_before(&self.deleted_from, Index::NEWEST),
+        }
     }
+
+    /// Begins a run of deleted keys at `self.key`, or at the bound of the range if no pair is in
+    /// between.
+    fn begin_run(&mut self) {
+        let is_forward = self.plan.direction == Direction::Forward;
+        let FullRange { start, end } = &self.plan.range;
+        if self.has_found {
+            self.deleted_from.extend_from_slice(&self.key);
+            self.deleted_from.extend((!is_forward).then_some(0));
+        } else {
+            self.deleted_from.extend_from_slice(if is_forward { start } else { end });
+        }
+    }
+
+    /// Records the run of deleted keys up to `self.key` as a dead range, and continues it there.
+    fn record_run(&mut self) {
+        let is_forward = self.plan.direction == Direction::Forward;
+        let to = if is_forward { successor(&self.key) } else { self.key.clone() };
+        let from = std::mem::replace(&mut self.deleted_from, to.clone());
+        let [start, end] = if is_forward { [from, to] } else { [to, from] };
+        self.state.dead_ranges.record(FullRange { start, end }, self.plan.at);
+    }
+}
+
+/// Returns whether two keys are equal. Neighbours usually differ in their length or their last
+/// byte, which saves the call of `memcmp`.
+#[inline(always)]
+fn is_same(a: &[u8], b: &[u8]) -> bool {
+    a.last() == b.last() && a == b
 }
 
 impl<S: Deref<Target = State>, C: Cursor> Iterator for Visible<S, C> {
     type Item = Result<Pair>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        Some(self.next_item()?.map(|item| match item {
+        Some(self.next_item(&mut { usize::MAX })?.map(|item| match item {
             ScanItem::Pair(pair) => pair,
-            ScanItem::Paused { .. } => unreachable!("a scan with a limit is read with `next_item`"),
+            ScanItem::Paused { .. } => unreachable!("a scan without a limit does not pause"),
         }))
     }
 }

@@ -21,12 +21,18 @@ pub(crate) trait Cursor {
     fn prev(&mut self) -> Result<()>;
     /// Returns the current cell, or `None` if the cursor is invalid.
     fn cell(&self) -> Option<Cell<'_>>;
-    /// Returns the value of the current cell, without copying where possible.
+    /// Sets `place` to the value of the current cell, without copying. See [`Value::share`].
     ///
     /// # Panics
     ///
     /// If the cursor is invalid.
-    fn value(&self) -> Value;
+    fn share_value(&self, place: &mut Option<Value>);
+    /// Returns the value of the current cell, like [`share_value`](Self::share_value).
+    fn value(&self) -> Value {
+        let mut value = None;
+        self.share_value(&mut value);
+        value.expect("the cursor has set the value")
+    }
     /// Continues in `direction`, which must be that of the last move, past cells that `tombstone`
     /// hides. A cursor skips only those that it can tell from others without reading them.
     fn skip_hidden(&mut self, _tombstone: &RangeTombstone, _direction: Direction) -> Result<()> {

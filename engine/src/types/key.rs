@@ -36,6 +36,7 @@ pub(crate) fn full_key(keyspace: KeyspaceId, key: &[u8]) -> Vec<u8> {
 #[expect(clippy::big_endian_bytes, reason = "keys must sort by keyspace")]
 pub(crate) fn write_full_key(into: &mut Vec<u8>, keyspace: KeyspaceId, key: &[u8]) {
     into.clear();
+    into.reserve(KEYSPACE_LEN + key.len());
     into.extend_from_slice(&keyspace.0.to_be_bytes());
     into.extend_from_slice(key);
 }
@@ -112,7 +113,7 @@ pub(crate) fn successor(key: &[u8]) -> Vec<u8> {
 }
 
 /// A half-open range of full keys. It is empty if `start` is not below `end`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct FullRange {
     /// The inclusive lower bound.
     pub start: Vec<u8>,
@@ -135,6 +136,15 @@ impl FullRange {
             Bound::Unbounded => full_key(KeyspaceId(keyspace.0.saturating_add(1)), b""),
         };
         Self { start, end }
+    }
+
+    /// Sets the range to the user keys of `keyspace` from `start` up to but excluding `end`.
+    pub(crate) fn set(&mut self, keyspace: KeyspaceId, start: &[u8], end: Option<&[u8]>) {
+        write_full_key(&mut self.start, keyspace, start);
+        match end {
+            Some(end) => write_full_key(&mut self.end, keyspace, end),
+            None => write_full_key(&mut self.end, KeyspaceId(keyspace.0.saturating_add(1)), b""),
+        }
     }
 
     /// Returns the range of all keys in all keyspaces.

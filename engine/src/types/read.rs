@@ -20,6 +20,8 @@ enum Owner {
     Any(Arc<dyn AsRef<[u8]> + Send + Sync>),
     /// A slice needs one allocation, where a vector behind a pointer needs two.
     Slice(Arc<[u8]>),
+    /// Unlike `Any`, this is read without a virtual call.
+    Buffer(Arc<Vec<u8>>),
 }
 
 impl Value {
@@ -47,12 +49,45 @@ impl Value {
         assert!(owner.get(range.clone()).is_some(), "a value is within its buffer");
         Self { owner: Owner::Slice(owner), range }
     }
+
+    /// Like [`new`](Value::new), for a vector.
+    #[inline]
+    pub(crate) fn in_buffer(owner: Arc<Vec<u8>>, range: std::ops::Range<usize>) -> Self {
+        assert!(owner.get(range.clone()).is_some(), "a value is within its buffer");
+        Self { owner: Owner::Buffer(owner), range }
+    }
+
+    /// Sets `place` to `range` of `buffer`. If it has a part of that buffer already, as it usually
+    /// does in a scan, no reference count is written.
+    #[inline]
+    pub(crate) fn share(
+        place: &mut Option<Self>,
+        buffer: &Arc<Vec<u8>>,
+        range: std::ops::Range<usize>,
+    ) {
+        match place {
+            Some(Self { owner: Owner::Buffer(held), range: part }) if Arc::ptr_eq(held, buffer) => {
+                *part = range;
+            }
+            _ => *place = Some(Self::in_buffer(Arc::clone(buffer), range)),
+        }
+    }
+
+    /// Returns the value without its first `len` bytes.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn without_first(mut self, len: usize) -> Self {
+        assert!(len <= self.range.len(), "a value is within its buffer");
+        self.range.start += len;
+        self
+    }
 }
 
 impl From<Vec<u8>> for Value {
     fn from(bytes: Vec<u8>) -> Self {
         let range = 0..bytes.len();
-        Self { owner: Owner::Any(Arc::new(bytes)), range }
+        Self { owner: Owner::Buffer(Arc::new(bytes)), range }
     }
 }
 
@@ -63,6 +98,7 @@ impl Deref for Value {
         match &self.owner {
             Owner::Any(owner) => &(**owner).as_ref()[self.range.clone()],
             Owner::Slice(owner) => &owner[self.range.clone()],
+            Owner::Buffer(owner) => &owner[self.range.clone()],
         }
     }
 }
@@ -74,6 +110,7 @@ impl std::fmt::Debug for Value {
 }
 
 impl AsRef<[u8]> for Value {
+    #[inline]
     fn as_ref(&self) -> &[u8] {
         self
     }

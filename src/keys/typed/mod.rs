@@ -39,8 +39,8 @@ use crate::{Error, Result, Value};
 impl<K: Serialize + DeserializeOwned + PartialEq + 'static> KeyType for K {
     type Owned = K;
 
-    fn decode_key(key: Vec<u8>, keyspace: &str) -> Result<K> {
-        key_decoder::decode(&key).map_err(|error| wrong_type(keyspace, error))
+    fn decode_key(key: impl AsRef<[u8]> + Into<Vec<u8>>, keyspace: &str) -> Result<K> {
+        key_decoder::decode(key.as_ref()).map_err(|error| wrong_type(keyspace, error))
     }
 
     fn key_shape() -> Option<Arc<Shape>> {
@@ -55,8 +55,11 @@ impl<V: Serialize + DeserializeOwned + 'static> ValueType for V {
         value::decode(&value).map_err(|error| wrong_type(keyspace, error))
     }
 
-    fn decode_with_loss(value: Value, keyspace: &str) -> Result<(V, Option<String>)> {
-        value::decode_with_loss(&value).map_err(|error| wrong_type(keyspace, error))
+    fn decode_with_loss(
+        value: impl AsRef<[u8]> + Into<Value>,
+        keyspace: &str,
+    ) -> Result<(V, Option<String>)> {
+        value::decode_with_loss(value.as_ref()).map_err(|error| wrong_type(keyspace, error))
     }
 
     fn value_shape() -> Option<Arc<Shape>> {

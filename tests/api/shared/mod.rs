@@ -18,6 +18,7 @@ mod migrations;
 mod properties;
 mod renewals;
 mod savepoints;
+mod scans;
 mod schemas;
 mod transactions;
 

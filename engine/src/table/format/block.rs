@@ -231,14 +231,7 @@ impl<'a> Block<'a> {
         offset: usize,
         key: &mut Vec<u8>,
     ) -> Result<EncodedCell<'a>, Malformed> {
-        let cell = self.cell_at(offset)?;
-        if cell.shared > key.len() {
-            let offset = cell.value.start;
-            return Err(Malformed { offset, expected: "a shared prefix within the previous key" });
-        }
-        key.truncate(cell.shared);
-        key.extend_from_slice(cell.suffix);
-        Ok(cell)
+        step(self.cells, offset, key)
     }
 
     fn restart_offset(&self, restart: usize) -> usize {
@@ -363,7 +356,25 @@ impl<'a> Block<'a> {
     }
 }
 
+/// Like [`Block::step`], for the `cells` of a block whose tail was parsed before.
+#[inline(always)]
+pub(in crate::table) fn step<'a>(
+    cells: &'a [u8],
+    offset: usize,
+    key: &mut Vec<u8>,
+) -> Result<EncodedCell<'a>, Malformed> {
+    let cell = decode_cell(cells, offset).ok_or(Malformed { offset, expected: "a cell" })?;
+    if cell.shared > key.len() {
+        let offset = cell.value.start;
+        return Err(Malformed { offset, expected: "a shared prefix within the previous key" });
+    }
+    key.truncate(cell.shared);
+    key.extend_from_slice(cell.suffix);
+    Ok(cell)
+}
+
 /// Decodes the cell at `offset`, or returns `None` if it is malformed or truncated.
+#[inline(always)]
 fn decode_cell(bytes: &[u8], offset: usize) -> Option<EncodedCell<'_>> {
     let kind = match bytes.get(offset)? {
         1 => CellKind::Put,
@@ -402,7 +413,7 @@ pub(in crate::table) fn push_varint(bytes: &mut Vec<u8>, mut number: u64) {
     }
 }
 
-#[inline]
+#[inline(always)]
 pub(in crate::table) fn read_varint(bytes: &[u8], at: &mut usize) -> Option<u64> {
     let first = *bytes.get(*at)?;
     *at += 1;
@@ -410,7 +421,8 @@ pub(in crate::table) fn read_varint(bytes: &[u8], at: &mut usize) -> Option<u64>
         return Some(u64::from(first));
     }
     let mut number = u64::from(first & 0x7f);
-    for shift in (7..u64::BITS).step_by(7) {
+    for position in 1..VARINT_LEN_MAX {
+        let shift = 7 * position;
         let byte = *bytes.get(*at)?;
         *at += 1;
         let low = u64::from(byte & 0x7f);

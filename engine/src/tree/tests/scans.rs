@@ -45,8 +45,8 @@ impl<C: Cursor> Cursor for Counting<'_, C> {
         self.0.cell()
     }
 
-    fn value(&self) -> Value {
-        self.0.value()
+    fn share_value(&self, place: &mut Option<Value>) {
+        self.0.share_value(place);
     }
 
     fn skip_hidden(&mut self, tombstone: &RangeTombstone, direction: Direction) -> Result<()> {
@@ -58,10 +58,8 @@ impl<C: Cursor> Cursor for Counting<'_, C> {
 fn scan(view: &View, direction: Direction, limit: usize) -> (Vec<(u32, u32)>, usize) {
     let moves = Counter::new(0);
     let state = view.state();
-    let range = Range { direction, ..Range::all() };
-    let cursor =
-        |state: &crate::tree::view::State, at, range: &_| Counting(state.cursor(at, range), &moves);
-    let pairs = Visible::new(cursor, state, view.index(), KEYSPACE, &range);
+    let plan = view.plan(KEYSPACE, &Range { direction, ..Range::all() });
+    let pairs = Visible::new(Counting(state.cursor(&plan), &moves), state, plan);
     let pairs = pairs.take(limit).map(Result::unwrap);
     (pairs.map(|(key, value)| (decode(&key), decode(&value))).collect(), moves.get())
 }

@@ -127,8 +127,8 @@ fn read(store: &Store, keys_max: usize) -> Result<BTreeMap<Vec<u8>, Tally>> {
     let mut tallies = BTreeMap::<Vec<u8>, Tally>::new();
 
     for (slot, keys) in &strata {
-        let mut scan = view.scan(DATA, &key::head_range(epoch, *slot..=*slot));
-        let rows = std::iter::from_fn(|| scan.next_len()).take(keys_max / strata.len());
+        let scan = view.scan(DATA, &key::head_range(epoch, *slot..=*slot));
+        let rows = scan.sizes().take(keys_max / strata.len());
         let rows = rows.collect::<Result<Vec<_>>>()?;
         let weight = keys / rows.len() as f64;
 
