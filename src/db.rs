@@ -19,7 +19,7 @@ use crate::handles::retry::{transact, transact_async};
 use crate::handles::schemas;
 use crate::keys::layout::{Layout, TypeNames};
 use crate::store::cleaning::{erase, purge};
-use crate::store::gap::{self, CopyKind};
+use crate::store::gap;
 use crate::store::journal::PageCache;
 use crate::store::log::Log;
 use crate::store::write::{Action, INTERNAL_KEYSPACE, Write, is_internal};
@@ -698,7 +698,7 @@ impl Db {
         if let Some(corruption) = engine.corruption() {
             return Err(corruption.into());
         }
-        let mut wal = strandline_wal::Options::default();
+        let mut wal = Options::default().engine.wal;
         let is_writer = !self.store().is_read_only();
 
         // Under a crash test, the copy goes to the simulated disk.
@@ -716,12 +716,12 @@ impl Db {
         };
 
         let position = |index| self.store().gap().position(index);
-        let options = engine::EngineOptions { wal: wal.clone(), ..Default::default() };
-        let finish = |index| gap::leave(&disk, &path, options, CopyKind::Local(position(index)));
+        let log_id = wal.new_log_id;
+        let history = |index| Some(gap::plan(log_id, position(index)));
 
         // Only a writer may use hard links. A table that a reader has flushed exists only in
         // memory, so a link would get the writer's table of the same name.
-        Ok(position(engine.checkpoint_then(Arc::clone(&disk), &path, wal, is_writer, finish)?))
+        Ok(position(engine.checkpoint_with(disk, &path, wal, is_writer, history)?))
     }
 
     /// Cancels the calls of [`compact_range`](Keyspace::compact_range), in all keyspaces, and of

@@ -244,7 +244,8 @@ impl Options {
             return crate::replicated::Node::open_store(path.as_ref(), node.clone(), self);
         }
 
-        let options = self.with_new_log_id();
+        let mut options = self.with_new_log_id();
+        options.engine.wal.defer_preallocation = true;
         if self.is_read_only {
             let store = crate::read_only::open(Arc::new(disk), path.as_ref(), &options)?;
             return Ok(Db::of(store.into()));

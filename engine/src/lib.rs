@@ -42,6 +42,7 @@ mod value;
 pub use compaction::pacing::CancelToken;
 pub use compaction::sorter::IngestionSize;
 pub use engine::changes::Changes;
+pub use engine::copy::{NewHistory, write_copy};
 pub use engine::directory::{check_node_directory, check_store_directory, refuse_empty_path};
 pub use engine::erasure::{Erasure, TableHolder};
 pub use engine::ingest::{TableIngestion, may_name_tables};

@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use strandline_disk::Disk;
 use strandline_engine::{
-    self as engine, Engine, EngineOptions, Entry, EntryHeader, EntryKind, Index,
+    self as engine, Engine, EngineOptions, Entry, EntryHeader, EntryKind, Index, NewHistory,
 };
 use strandline_wal::{Lsn, Wal};
 
@@ -58,7 +58,7 @@ pub(crate) fn leave(
     let wal_options = options.wal.clone();
 
     let copy = Engine::open_on_disk(Arc::clone(disk), dir, options)?;
-    let last = Index(copy.applied().0 + LEN_MIN + copy.log().id() % LEN_SPREAD);
+    let last = Index(copy.applied().0 + len_of(copy.log().id()));
     let (machine_state, marker) = match kind {
         // The checkpoint of a replica has the state of replication, which a local store refuses.
         CopyKind::Local(position) => (Vec::new(), Some(encode_marker(position))),
@@ -73,6 +73,16 @@ pub(crate) fn leave(
         wal.wait(wal.append(&marker)?)?;
     }
     Ok(wal.close()?)
+}
+
+/// Describes the gap of a local copy that is yet to be written. Its WAL gets the id `log_id`, and
+/// it has the commits up to `position`.
+pub(crate) fn plan(log_id: u64, position: Position) -> NewHistory {
+    NewHistory { skipped: len_of(log_id), first_entry: encode_marker(position) }
+}
+
+fn len_of(log_id: u64) -> u64 {
+    LEN_MIN + log_id % LEN_SPREAD
 }
 
 /// A marker is a `NOOP` without a term, whose seed is the position before the gap.

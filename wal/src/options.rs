@@ -27,6 +27,9 @@ pub struct Options {
     /// How many segments are kept preallocated, from 1 to 64. One more is reserved for recovering
     /// from a failed write. The default is 2.
     pub preallocated_segments: usize,
+    /// Preallocate only the reserve until the first append, if the log is new or was closed
+    /// cleanly. A log that is only read then creates no file. The default is `false`.
+    pub defer_preallocation: bool,
     /// The most durable writes in flight. The disk's own limit always applies. The default, 0, adds
     /// no further limit.
     pub depth_max: usize,
@@ -82,6 +85,7 @@ impl Default for Options {
             segment_size: 144 << 20,
             segment_size_min: 256 << 10,
             preallocated_segments: 2,
+            defer_preallocation: false,
             depth_max: 0,
             depth: 0,
             group_size_max: 1 << 20,

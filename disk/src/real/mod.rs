@@ -106,8 +106,7 @@ impl RealDisk {
             }
             None => {
                 directory::create_all(dir)?;
-                let report = probe::probe_quickly(dir)?;
-                (report.chosen, report.direct_alignment.unwrap_or(SECTOR), report.why)
+                probe::probe_quickly(dir)?
             }
         };
         Ok(RealDisk {

@@ -33,7 +33,7 @@ use crate::compaction::backpressure::{self, PRESSURE_MAX, WRITE_AMPLIFICATION};
 use crate::compaction::speed::{SIZE_RATIO_MAX, WINDOW};
 use crate::engine::log_hold::LogHolds;
 use crate::manifest::LEVELS;
-use crate::tree::lsm::Tree;
+use crate::tree::lsm::{LIST_LOCK, Tree};
 use crate::tree::work::SLICE_LEN;
 use crate::{Error, Index, Result, Worked};
 
@@ -42,6 +42,10 @@ const HELP_FROM: u32 = 600;
 /// How often an idle store checks for work. Failed work must be retried, and nothing signals when
 /// the store becomes idle, or when the last reader of an obsolete table goes away.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// A standalone store in which nothing has changed for the time `quiet` checks only after
+/// `quiet / QUIET_DIVISOR`, within these limits. The next write ends that *rest*.
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(60);
+const QUIET_DIVISOR: u32 = 4;
 /// How long to sleep while waiting for another thread's flush.
 const PAUSE: Duration = Duration::from_millis(1);
 /// How long a stopped writer waits for a slice to end before it looks at the backlog anyway.
@@ -73,6 +77,8 @@ pub(crate) struct Background {
     /// Whether the first flush job should sync the WAL. Entries at level `Memory` that are held
     /// back until they are durable need this, because their writers never sync.
     is_sync_due: AtomicBool,
+    /// The milliseconds by which a resting store puts off its periodic work.
+    rest_ms: AtomicU64,
     state: Mutex<BackgroundState>,
     /// Notified when a slice has ended or failed.
     slice_ended: Condvar,
@@ -109,6 +115,22 @@ struct Poll {
     sealed_at_last_poll: Option<Index>,
     /// The applied index when a flush was last found not to be worthwhile.
     applied_at_last_estimate: Index,
+    /// The end of the WAL and the number of the tree's version at the previous check.
+    seen: (Lsn, u64),
+    /// The last check that found a change, or something to watch.
+    active_at: Instant,
+}
+
+impl Poll {
+    fn new(now: Instant) -> Poll {
+        Poll {
+            due: now + POLL_INTERVAL,
+            sealed_at_last_poll: None,
+            applied_at_last_estimate: Index(0),
+            seen: (Lsn(0), 0),
+            active_at: now,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -144,6 +166,7 @@ impl Background {
             erased_before: AtomicU64::new(0),
             is_closing: AtomicBool::new(false),
             is_sync_due: AtomicBool::new(false),
+            rest_ms: AtomicU64::new(0),
             state: Mutex::default(),
             slice_ended: Condvar::new(),
             scrubber: Scrubber::default(),
@@ -220,8 +243,7 @@ impl Background {
 
     /// Hands the work to the pool.
     pub(crate) fn start(self: &Arc<Self>, scrub_bytes_per_second: u64) -> Result<()> {
-        let due = Instant::now() + POLL_INTERVAL;
-        let mut poll = Poll { due, sealed_at_last_poll: None, applied_at_last_estimate: Index(0) };
+        let mut poll = Poll::new(Instant::now());
         let first =
             self.job(JobClass::Flush, move |this, pace| this.run_periodic_job(pace, &mut poll))?;
 
@@ -239,7 +261,7 @@ impl Background {
 
         let scrub = ScrubRate::new(scrub_bytes_per_second).map(|mut rate| {
             self.job(JobClass::Compaction, move |this, pace| {
-                let next = rate.run_slice(&mut pace.pacer, |len| {
+                let next = rate.run_slice(&mut pace.pacer, this.rest(), |len| {
                     this.scrubber.step(&this.tree, &this.wal, len)
                 });
                 // After a failure the corruption is still reported, and the next slice tries again.
@@ -285,9 +307,12 @@ impl Background {
     /// Runs a slice of the first flush job, which also polls and does the requested syncs of the
     /// WAL.
     fn run_periodic_job(&self, pace: &mut Pace, poll: &mut Poll) -> Next {
-        if Instant::now() >= poll.due {
+        let now = Instant::now();
+        if now >= poll.due {
             self.poll(poll);
+            self.schedule_poll(poll, now);
         }
+        poll.due = poll.due.min(now + POLL_INTERVAL + self.rest());
 
         // An error can be ignored here, because writers get it too.
         if self.is_sync_due.swap(false, Ordering::AcqRel) {
@@ -388,7 +413,6 @@ impl Background {
     /// Does the periodic work that no event triggers: trimming the WAL, flushing a memtable that
     /// deletes much data, and retrying compactions.
     fn poll(&self, poll: &mut Poll) {
-        poll.due = Instant::now() + POLL_INTERVAL;
         // An idle WAL seals its large active segment, which only a later trim removes.
         self.trim();
 
@@ -411,6 +435,34 @@ impl Background {
         if let Some(jobs) = self.jobs.get() {
             jobs.compactions[0].wake();
         }
+    }
+
+    /// Decides when the next check is due.
+    fn schedule_poll(&self, poll: &mut Poll, now: Instant) {
+        let seen = (self.wal.last(), self.tree.state().version.number);
+        if std::mem::replace(&mut poll.seen, seen) != seen || !self.may_rest() {
+            poll.active_at = now;
+        }
+
+        let quiet = now.saturating_duration_since(poll.active_at);
+        let interval = (quiet / QUIET_DIVISOR).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX);
+        self.rest_ms.store((interval - POLL_INTERVAL).as_millis() as u64, Ordering::Relaxed);
+        poll.due = now + interval;
+    }
+
+    /// Returns whether only a write can give the store urgent work. Entries reach a replica without
+    /// passing [`admit`](Self::admit), so nothing would end its rest.
+    fn may_rest(&self) -> bool {
+        let tree = &self.tree;
+        let may_exceed_budget =
+            tree.options.memory_budget.is_some() && tree.applied() > tree.flushed();
+        let has_failed = self.lock().error.is_some();
+        let has_obsolete = !tree.obsolete.lock().expect(LIST_LOCK).is_empty();
+        self.trims && !(may_exceed_budget || has_failed || has_obsolete || tree.is_short_of_space())
+    }
+
+    fn rest(&self) -> Duration {
+        Duration::from_millis(self.rest_ms.load(Ordering::Relaxed))
     }
 
     /// Seals the active memtable if it is worth flushing early, or is over a budget that has
@@ -618,6 +670,11 @@ impl Background {
     /// Applies backpressure before a write is appended. It blocks while the tree is stalled, which
     /// happens only if writers outrun the throttle.
     pub(crate) fn admit(&self, throttle: &Throttle) -> Result<()> {
+        if self.rest_ms.load(Ordering::Relaxed) > 0 {
+            self.rest_ms.store(0, Ordering::Relaxed);
+            self.wake_first_flush();
+        }
+
         let (pressure, _) = self.tree.pressure();
         // Without jobs, a pause would not shrink the backlog, so the writer runs a slice instead.
         if pressure >= HELP_FROM && !self.has_jobs() && self.flush()? == Worked::Idle {
@@ -660,5 +717,32 @@ impl Background {
             drop(self.slice_ended.wait_timeout(self.lock(), STOP_RECHECK));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_disk::SimulatedDisk;
+
+    use super::*;
+    use crate::{Engine, EngineOptions, KeyspaceId};
+
+    #[test]
+    fn a_quiet_store_checks_less_often_until_it_is_written() {
+        let options = EngineOptions { background: false, ..EngineOptions::default() };
+        let engine = Engine::open_on_disk(SimulatedDisk::new(1), "/db".as_ref(), options).unwrap();
+        let background = &engine.inner.background;
+        let start = Instant::now();
+        let mut poll = Poll::new(start);
+        let mut interval_at = |seconds| {
+            let now = start + Duration::from_secs(seconds);
+            background.schedule_poll(&mut poll, now);
+            (poll.due - now).as_secs()
+        };
+        assert_eq!([3, 12, 40, 3600].map(&mut interval_at), [3, 3, 10, 60]);
+
+        engine.put(KeyspaceId::DEFAULT, b"key", b"").unwrap();
+        assert_eq!(background.rest(), Duration::ZERO);
+        assert_eq!([3603, 3703].map(&mut interval_at), [3, 25]);
     }
 }

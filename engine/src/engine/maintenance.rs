@@ -1,86 +1,17 @@
-//! Operations that a program requests explicitly: checkpoints, compaction and size estimates.
+//! Operations that a program requests explicitly: compaction and size estimates.
 
 use std::collections::BTreeSet;
-use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use strandline_disk::{Disk, OpenMode, Pacer, flush_name, remove_name};
-use strandline_wal::{Lsn, Wal};
+use strandline_disk::Pacer;
 
 use crate::compaction::picker::ManualCompaction;
 use crate::compaction::scheduler::IDLE_GARBAGE_PERCENT;
 use crate::table::{TableId, needs_recompression};
 use crate::types::key::FullRange;
-use crate::{
-    CancelToken, Engine, Error, Index, KeyspaceId, RESTORING_FILE, Range, Result, log_dir,
-    state_dir,
-};
+use crate::{CancelToken, Engine, Index, KeyspaceId, Range, Result};
 
 impl Engine {
-    /// Flushes the store and writes a copy of it to `dir` on `disk`, with a new, empty WAL that is
-    /// created with `wal_options`. Returns the index of the last entry in the copy.
-    ///
-    /// With `may_link`, tables are hard-linked where possible. Until the copy is complete, it is
-    /// marked like an unfinished restore, and [is refused](Engine::refuse_incomplete_restore).
-    ///
-    /// # Errors
-    ///
-    /// [`Error::InvalidOption`] if `dir` is not empty, or any error of the disk.
-    pub fn checkpoint_to(
-        &self,
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        wal_options: strandline_wal::Options,
-        may_link: bool,
-    ) -> Result<Index> {
-        self.checkpoint_then(disk, dir, wal_options, may_link, |_| Ok(()))
-    }
-
-    /// Like [`checkpoint_to`](Engine::checkpoint_to), and calls `finish` with the copy's last index
-    /// before the mark is removed. It may open the copy and change it.
-    ///
-    /// # Errors
-    ///
-    /// Those of `checkpoint_to` and of `finish`.
-    pub fn checkpoint_then(
-        &self,
-        disk: Arc<dyn Disk>,
-        dir: &Path,
-        wal_options: strandline_wal::Options,
-        may_link: bool,
-        finish: impl FnOnce(Index) -> Result<()>,
-    ) -> Result<Index> {
-        if disk.exists(dir)? && !disk.list(dir)?.is_empty() {
-            let reason = format!("the checkpoint directory {} is not empty", dir.display());
-            return Err(Error::InvalidOption { reason });
-        }
-        // The mark is durable before anything is copied, and is removed last. A crash therefore
-        // never leaves a partial copy that can be taken for a complete store.
-        let mark = dir.join(RESTORING_FILE);
-        disk.create_dir_all(dir)?;
-        disk.open(&mark, OpenMode::Create)?;
-        flush_name(&*disk, &mark)?;
-        disk.sync_dir(dir)?;
-
-        // The copy gets no WAL entries, so all earlier writes must be in tables.
-        let applied = self.applied();
-        self.flush()?;
-        let checkpoint = self.checkpoint();
-        assert!(checkpoint.index() >= applied, "the copy has every write from before the call");
-        checkpoint.write_state(&*disk, &state_dir(dir), may_link)?;
-        let wal_options = strandline_wal::Options { background: false, ..wal_options };
-        let (wal, _) = Wal::open(Arc::clone(&disk), &log_dir(dir), wal_options)?;
-        // A store opens only if its WAL continues where its tables end (invariant E6).
-        wal.reset(Lsn(checkpoint.index().0 + 1))?;
-        wal.close()?;
-        finish(checkpoint.index())?;
-
-        remove_name(&*disk, &mark, dir)?;
-        disk.sync_dir(dir)?;
-        Ok(checkpoint.index())
-    }
-
     /// Flushes the store and compacts every table that overlaps `range` down to the last level.
     /// It also rewrites the value files in which the range has another compression than its
     /// keyspace now asks for. The calling thread works on it together with the background threads.
@@ -88,14 +19,16 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// If the disk is full or fails, or if a table is corrupt. [`Error::Cancelled`] after
+    /// If the disk is full or fails, or if a table is corrupt.
+    /// [`Error::Cancelled`](crate::Error::Cancelled) after
     /// [`cancel_manual_compactions`](Engine::cancel_manual_compactions).
     pub fn compact_range(&self, keyspace: KeyspaceId, range: &Range) -> Result<()> {
         self.compact_range_until(keyspace, range, &self.cancel_token())
     }
 
-    /// Makes the manual compactions that are in progress fail with [`Error::Cancelled`]. It does
-    /// not wait for them, and does not affect later ones.
+    /// Makes the manual compactions that are in progress fail with
+    /// [`Error::Cancelled`](crate::Error::Cancelled). It does not wait for them,
+    /// and does not affect later ones.
     pub fn cancel_manual_compactions(&self) {
         self.inner.tree.compactions.cancellations.cancel();
     }

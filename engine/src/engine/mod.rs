@@ -32,6 +32,7 @@ use crate::{
 mod background;
 pub(crate) mod changes;
 mod commit;
+pub(crate) mod copy;
 pub(crate) mod directory;
 mod driver;
 pub(crate) mod erasure;

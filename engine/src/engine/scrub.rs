@@ -27,6 +27,11 @@ use crate::{Engine, Tree};
 const PASS_LEN_MIN: u64 = 4 << 20;
 /// The shortest rest after a pass, however high the rate is.
 const REST_MIN: Duration = Duration::from_millis(100);
+/// Steps follow each other at once until they are this many bytes ahead of the rate, so that an
+/// idle process sleeps for seconds at a time.
+const BURST_LEN: u64 = 4 << 20;
+/// The most time by which a burst gets ahead of a low rate.
+const BURST_TIME_MAX: Duration = Duration::from_secs(4);
 /// The longest time for which one step keeps other stores from scrubbing.
 const TURN_MAX: Duration = Duration::from_secs(1);
 
@@ -148,15 +153,21 @@ impl ScrubRate {
         (bytes_per_second > 0).then_some(Self { bytes_per_second, has_started: false })
     }
 
-    /// Runs one step, and returns when the next one is due.
-    pub(super) fn run_slice(&mut self, pacer: &mut Pacer, step: impl FnOnce(u64) -> Step) -> Next {
+    /// Runs one step, and returns when the next one is due. `idle_rest` extends the rest after a
+    /// pass.
+    pub(super) fn run_slice(
+        &mut self,
+        pacer: &mut Pacer,
+        idle_rest: Duration,
+        step: impl FnOnce(u64) -> Step,
+    ) -> Next {
         /// The time until which the scrub rate is used up by the steps that all stores have made.
         /// Each step extends it by `bytes read / rate`. If each store had a rate of its own, a
         /// process with a hundred of them would never be idle.
         static PAID_UNTIL: Mutex<Option<Instant>> = Mutex::new(None);
 
         // A store that has just been opened has better uses for the disk.
-        let rest = self.time_for(PASS_LEN_MIN).max(REST_MIN);
+        let rest = self.time_for(PASS_LEN_MIN).max(REST_MIN) + idle_rest;
         if !std::mem::replace(&mut self.has_started, true) {
             return Next::After(rest);
         }
@@ -171,8 +182,16 @@ impl ScrubRate {
         let queued = paid_until.map_or(Duration::ZERO, |end| end.saturating_duration_since(now));
         *paid_until = Some(now + queued + cost.min(TURN_MAX));
 
-        let delay = (queued + cost).max(pacer.pause().unwrap_or_default());
-        Next::After(if step.has_ended_pass { delay.max(rest) } else { delay })
+        let pause = pacer.pause();
+        let delay = (queued + cost).max(pause.unwrap_or_default());
+        let burst = self.time_for(BURST_LEN).min(BURST_TIME_MAX);
+        if step.has_ended_pass {
+            Next::After(delay.max(rest))
+        } else if pause.is_none() && step.len > 0 && cost <= TURN_MAX && delay < burst {
+            Next::Now
+        } else {
+            Next::After(delay)
+        }
     }
 
     fn time_for(&self, len: u64) -> Duration {

@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use strandline_disk::{Disk, OpenMode, canary, flush_name, replace_file};
 
 use crate::manifest::contents::Contents;
+use crate::manifest::replay::replay;
 use crate::manifest::{CURRENT, encode_base, encode_current, manifest_name};
 use crate::table::{Table, TableId, file_name};
 use crate::tree::lsm::LIST_LOCK;
@@ -78,6 +79,17 @@ impl Checkpoint {
         };
         let (manifest, _) = encode_base(&contents, 1, 1);
         Checkpoint { tables: Vec::new(), manifest: Arc::new(manifest), ..self }
+    }
+
+    /// Raises the index by `count`, as if that many entries without any effect had followed. This
+    /// drops the state machine's state.
+    pub(crate) fn skipping(self, count: u64) -> Checkpoint {
+        let index = Index(self.index.0 + count);
+        let replayed = replay(MANIFEST_NAME.as_ref(), &self.manifest);
+        let contents = replayed.expect("this process has encoded the manifest").contents;
+        let contents = Contents { flushed: index, machine_state: Vec::new(), ..contents };
+        let (manifest, _) = encode_base(&contents, 1, 1);
+        Checkpoint { manifest: Arc::new(manifest), index, machine_state: Vec::new(), ..self }
     }
 
     /// Lists the files, starting with the manifest.

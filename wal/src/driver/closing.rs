@@ -79,6 +79,7 @@ impl Shared {
 
     /// Fills the pool. A failure counts only if it leaves no segment beside the reserve.
     fn preallocate_unreserved(&self) -> Result<()> {
+        self.lock().core.pool_mut().set_deferred(false);
         let preallocated = self.preallocate_all();
         if self.lock().core.pool().has_unreserved() {
             return Ok(());

@@ -105,10 +105,14 @@ impl Shared {
             depth_max = depth_max.min(options.depth_max);
         }
         let limits = AppendLimits::new(&options);
+        let is_deferred = options.defer_preallocation && recovery.closed;
+        let watermark = WatermarkSaver::new(recovered.watermark);
+        let mut core = Core::new(options, depth_max, recovered, disk.now());
+        core.pool_mut().set_deferred(is_deferred);
 
         let state = State {
-            watermark: WatermarkSaver::new(recovered.watermark),
-            core: Core::new(options, depth_max, recovered, disk.now()),
+            watermark,
+            core,
             waiters: Waiters::new(recovery.last),
             worker: WorkerLink::default(),
             committer: None,

@@ -37,6 +37,9 @@ const _: () = assert!(
     "the first group follows the header block"
 );
 
+/// Starting a thread takes about as long as reading this many headers.
+const FILES_PER_READER: usize = 4;
+
 /// The newest header and its file, if any segment is in use.
 type Newest = Option<(SegmentId, SegmentHeader)>;
 
@@ -60,6 +63,11 @@ pub(crate) struct Discovery {
     pub lacks_footer: bool,
 }
 
+/// Returns the number of threads that read from `count` files.
+fn readers_for(disk: &dyn Disk, count: usize) -> usize {
+    disk.readers_max().min(count.div_ceil(FILES_PER_READER))
+}
+
 /// Opens every segment file and reads its header.
 pub(crate) fn discover(disk: &dyn Disk, dir: &Path, options: &Options) -> Result<Discovery> {
     let mut in_use: Vec<(Segment, SegmentHeader)> = Vec::new();
@@ -71,7 +79,7 @@ pub(crate) fn discover(disk: &dyn Disk, dir: &Path, options: &Options) -> Result
 
     let names = disk.list(dir)?;
     let ids: Vec<_> = names.iter().filter_map(|name| SegmentId::from_file_name(name)).collect();
-    let found = parallel_map(&ids, disk.readers_max(), |id| {
+    let found = parallel_map(&ids, readers_for(disk, ids.len()), |id| {
         let segment = Segment::open(disk, dir, *id)?;
         let front = read_front(&segment);
         Ok::<_, Error>((segment, front))
@@ -290,9 +298,10 @@ pub(crate) fn arrange(
         found.unreadable.extend(free.extract_if(.., is_unreadable));
     }
 
-    let footers = parallel_map(&continued, disk.readers_max(), |(segment, header, next)| {
-        read_index(segment, header, next)
-    });
+    let footers =
+        parallel_map(&continued, readers_for(disk, continued.len()), |(segment, header, next)| {
+            read_index(segment, header, next)
+        });
     found.lacks_footer = footers.first().is_some_and(|(_, has_ended)| !has_ended);
     let mut sealed = VecDeque::new();
     for ((segment, header, next), (offsets, _)) in continued.into_iter().zip(footers) {

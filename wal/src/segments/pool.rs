@@ -55,6 +55,8 @@ pub(crate) struct SegmentPool {
     sizer: SegmentSizer,
     /// How many segments to keep ready, including the reserve.
     goal: usize,
+    /// Whether only the reserve is created for now, because the log may never be written.
+    is_deferred: bool,
     /// How many segments a refused append needed. A large batch may need more than `goal`.
     wanted: usize,
     /// Whether an append has been refused since the last attempt to add a segment.
@@ -80,6 +82,7 @@ impl SegmentPool {
             retired: Vec::new(),
             sizer: SegmentSizer::new(options.segment_size_bounds(), size, now),
             goal: options.preallocated_segments + 1,
+            is_deferred: false,
             wanted: 0,
             is_awaited: false,
             is_full: false,
@@ -128,6 +131,8 @@ impl SegmentPool {
         // The reserve comes before a resize: without it, a failed write must wait for a segment.
         if self.is_resizing() && !self.ready.is_empty() {
             (self.staged.len() < STAGED_COUNT).then_some(self.sizer.target())
+        } else if self.is_deferred {
+            self.ready.is_empty().then_some(self.sizer.size())
         } else {
             // The owner cannot trim the log before it has flushed. Segments that nobody needs yet
             // must not take the last space for that flush.
@@ -135,6 +140,12 @@ impl SegmentPool {
                 if self.sizer.is_cramped() { self.goal.min(STAGED_COUNT) } else { self.goal };
             (self.ready.len() < goal.max(self.wanted)).then_some(self.sizer.size())
         }
+    }
+
+    /// Sets whether the pool is complete with only the reserve. See
+    /// [`Options::defer_preallocation`].
+    pub(crate) fn set_deferred(&mut self, is_deferred: bool) {
+        self.is_deferred = is_deferred;
     }
 
     /// The bytes that must be created after the next segment before that segment becomes usable.

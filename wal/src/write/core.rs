@@ -343,6 +343,7 @@ impl Core {
                 self.pending.push_whole(group, first);
             }
         }
+        self.pool.set_deferred(false);
         Ok(self.lsns.last)
     }
 
@@ -365,6 +366,7 @@ impl Core {
     /// Asks the pool for what an append of `len` bytes lacks: `needed` more segments, or larger
     /// ones if that is `None`.
     fn refuse(&mut self, len: usize, needed: Option<usize>) -> Refused {
+        self.pool.set_deferred(false);
         // A batch that spans several segments is better served by larger ones, space permitting.
         if needed.is_none() || !self.pool.is_full() {
             self.pool.require_capacity(u64::try_from(len).expect("it is in memory"));
@@ -891,6 +893,10 @@ impl Core {
     pub(crate) fn maintain_pool(&mut self) -> Vec<Segment> {
         if !self.is_closing {
             self.pool.update_size(self.now, self.segments.sealed().len());
+            // Sealing needs a segment besides the reserve.
+            if self.is_worth_sealing() {
+                self.pool.set_deferred(false);
+            }
         }
         self.try_finish_resize();
         self.pool.retire_surplus(self.pending.segments_planned());

@@ -19,7 +19,7 @@ use crate::{
     WriteQueue, io_error, write_now,
 };
 
-/// The number of blocks in the file, enough that concurrent writes never share one.
+/// The most blocks in the file, enough that concurrent writes never share one.
 const BLOCKS: usize = 16;
 
 /// The size of a sector, which is the smallest alignment that a disk uses.
@@ -73,13 +73,15 @@ pub(crate) struct ScratchFile {
 }
 
 impl ScratchFile {
-    /// Creates the file in `dir`. Use [`Error::is_full`] to recognize a full disk.
-    pub(crate) fn create(dir: &Path) -> Result<Self> {
+    /// Creates the file in `dir`, large enough for `effort`. Use [`Error::is_full`] to recognize a
+    /// full disk.
+    pub(crate) fn create(dir: &Path, effort: Effort) -> Result<Self> {
         let (path, file) = create_unused(dir)?;
         let opened = open_direct(&path, &file);
         when_released(|| std::fs::remove_file(&path))
             .map_err(|error| io_error("remove", &path, 0, error))?;
-        let size = BLOCKS * ALIGNMENT_MAX;
+        // The test of the alignment writes to the second block.
+        let size = effort.sequential.max(effort.concurrent).clamp(2, BLOCKS) * ALIGNMENT_MAX;
         file.allocate(u64::try_from(size).expect("a small size"))?;
         file.write_at(&vec![0; size], 0)?;
         file.sync()?;

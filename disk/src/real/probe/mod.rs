@@ -1,7 +1,8 @@
 //! Chooses a sync method by trying the candidates in the data directory.
 //!
 //! [`probe`] measures every sync method and returns the [`ProbeReport`] that `doctor` prints.
-//! Opening a disk makes only one write per method, and stops once it has found one that works.
+//! Opening a disk tries only the methods that could be chosen, with one write each. That is usually
+//! a single method.
 //!
 //! The choice follows these rules:
 //!
@@ -114,12 +115,40 @@ pub struct ProbeReport {
 /// # Ok::<(), strandline_disk::Error>(())
 /// ```
 pub fn probe(dir: &Path) -> Result<ProbeReport> {
-    examine(dir, THOROUGH, true)
+    let trial = Trial::run(dir, THOROUGH, true)?;
+    let (chosen, why) = trial.choose(dir)?;
+    let Trial { sync_methods, direct_alignment, device, file_system } = trial;
+
+    // On a mount that drops syncs, a reason that describes how a write reaches the disk would be
+    // untrue.
+    let durability_warning = durability_warning(dir);
+    let why = if durability_warning.is_some() && !file_system.in_memory {
+        "it works, but no method can make writes durable here".into()
+    } else {
+        why
+    };
+
+    let io_uring_refused =
+        write_queue(SyncMethod::IoUring, dir).err().map(|error| error.to_string());
+    Ok(ProbeReport {
+        durability_warning,
+        dir: dir.to_path_buf(),
+        sync_methods,
+        io_uring_refused,
+        direct_alignment,
+        device,
+        file_system,
+        chosen,
+        why,
+    })
 }
 
-/// Chooses a sync method without measuring it, and skips the methods that cannot be chosen.
-pub(crate) fn probe_quickly(dir: &Path) -> Result<ProbeReport> {
-    examine(dir, ONCE, false)
+/// Chooses a sync method without measuring it. Returns the method, the alignment that it needs, and
+/// the reason for the choice.
+pub(crate) fn probe_quickly(dir: &Path) -> Result<(SyncMethod, usize, String)> {
+    let trial = Trial::run(dir, ONCE, false)?;
+    let (chosen, why) = trial.choose(dir)?;
+    Ok((chosen, trial.direct_alignment.unwrap_or(self::measure::SECTOR), why))
 }
 
 /// Checks that a requested sync method works in `dir`, and returns the alignment that it needs.
@@ -138,7 +167,7 @@ pub(crate) fn check(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
     if sync_method == SyncMethod::Simulated {
         return Err(refuse("it is only available on the simulated disk".into()));
     }
-    let file = match ScratchFile::create(dir) {
+    let file = match ScratchFile::create(dir, ONCE) {
         Ok(file) => file,
         // Nothing can be tried on a full disk, so trust the operator's choice.
         Err(error) if error.is_full() => return Ok(crate::ALIGNMENT_MAX),
@@ -148,68 +177,60 @@ pub(crate) fn check(dir: &Path, sync_method: SyncMethod) -> Result<usize> {
     Ok(file.direct_alignment().unwrap_or(self::measure::SECTOR))
 }
 
-/// Tries the sync methods in the order of preference, and chooses one. Unless `all` is set, it
-/// stops after the first one that works. io_uring does not stop it, because rule 2 may prefer
-/// `pwritev2`.
-fn examine(dir: &Path, effort: Effort, all: bool) -> Result<ProbeReport> {
-    let file_system = file_system_of(dir)?;
-    let device = device_of(dir);
-    let file = match ScratchFile::create(dir) {
-        Ok(file) => Some(file),
-        Err(error) if error.is_full() => None,
-        Err(error) => return Err(error),
-    };
+/// The results of trying sync methods in a directory.
+struct Trial {
+    /// In the order in which they were tried.
+    sync_methods: Vec<SyncMethodReport>,
+    direct_alignment: Option<usize>,
+    device: Option<Device>,
+    file_system: FileSystem,
+}
 
-    let mut sync_methods: Vec<SyncMethodReport> = Vec::new();
-    for sync_method in PREFERENCE_ORDER {
-        let is_sufficient = |report: &SyncMethodReport| {
-            report.sync_method != SyncMethod::IoUring
-                && matches!(report.result, ProbeResult::Works(_))
+impl Trial {
+    /// Tries `all` sync methods in the order of preference. Otherwise it starts with the one that
+    /// rule 2 prefers, and stops at the first that works.
+    fn run(dir: &Path, effort: Effort, all: bool) -> Result<Trial> {
+        let file_system = file_system_of(dir)?;
+        let device = device_of(dir);
+        let file = match ScratchFile::create(dir, effort) {
+            Ok(file) => Some(file),
+            Err(error) if error.is_full() => None,
+            Err(error) => return Err(error),
         };
-        let result = match &file {
-            None => ProbeResult::NotTried { reason: "the disk is full".into() },
-            Some(_) if !all && sync_methods.iter().any(is_sufficient) => {
-                ProbeResult::NotTried { reason: "a better method works".into() }
-            }
-            Some(file) => match file_system.objection(sync_method) {
-                Some(reason) => ProbeResult::Refused { reason },
-                None => file
+
+        let mut order = PREFERENCE_ORDER;
+        if !all {
+            let (preferred, _) = choose_direct_method(device.as_ref());
+            order.sort_by_key(|sync_method| *sync_method != preferred);
+        }
+
+        let mut sync_methods: Vec<SyncMethodReport> = Vec::new();
+        for sync_method in order {
+            let result = match (&file, file_system.objection(sync_method)) {
+                (None, _) => ProbeResult::NotTried { reason: "the disk is full".into() },
+                (Some(_), Some(reason)) => ProbeResult::Refused { reason },
+                (Some(file), None) => file
                     .measure(dir, sync_method, effort)
                     .map_or_else(|reason| ProbeResult::Refused { reason }, ProbeResult::Works),
-            },
-        };
-        sync_methods.push(SyncMethodReport { sync_method, result });
+            };
+            let is_enough = !all && matches!(result, ProbeResult::Works(_));
+            sync_methods.push(SyncMethodReport { sync_method, result });
+            if is_enough {
+                break;
+            }
+        }
+
+        let direct_alignment = file.and_then(|file| file.direct_alignment());
+        Ok(Trial { sync_methods, direct_alignment, device, file_system })
     }
 
-    let io_uring_refused =
-        write_queue(SyncMethod::IoUring, dir).err().map(|error| error.to_string());
-    let direct_alignment = file.and_then(|file| file.direct_alignment());
-    let (chosen, why) = choose(&sync_methods, device.as_ref(), &file_system).ok_or_else(|| {
-        let refusals =
-            sync_methods.iter().map(SyncMethodReport::to_string).collect::<Vec<_>>().join("; ");
-        io_error("durable write", dir, 0, std::io::Error::other(refusals))
-    })?;
-
-    // On a mount that drops syncs, a reason that describes how a write reaches the disk would be
-    // untrue.
-    let durability_warning = durability_warning(dir);
-    let why = if durability_warning.is_some() && !file_system.in_memory {
-        "it works, but no method can make writes durable here".into()
-    } else {
-        why
-    };
-
-    Ok(ProbeReport {
-        durability_warning,
-        dir: dir.to_path_buf(),
-        sync_methods,
-        io_uring_refused,
-        direct_alignment,
-        device,
-        file_system,
-        chosen,
-        why,
-    })
+    /// Like [`choose`], but fails with all refusals if no method works.
+    fn choose(&self, dir: &Path) -> Result<(SyncMethod, String)> {
+        choose(&self.sync_methods, self.device.as_ref(), &self.file_system).ok_or_else(|| {
+            let refusals: Vec<_> = self.sync_methods.iter().map(ToString::to_string).collect();
+            io_error("durable write", dir, 0, std::io::Error::other(refusals.join("; ")))
+        })
+    }
 }
 
 /// Applies the rules in the module documentation. Returns `None` if no method works.
@@ -315,6 +336,15 @@ mod tests {
         std::fs::write(dir.path().join(format!("{}1-0", measure::SCRATCH_PREFIX)), b"").unwrap();
         std::fs::write(dir.path().join(".DS_Store"), b"").unwrap();
         assert!(RealDisk::open(dir.path(), None).unwrap().list(dir.path()).unwrap().is_empty());
+    }
+
+    #[test]
+    fn opening_stops_at_the_first_working_method_and_chooses_as_if_it_had_tried_all() {
+        let dir = tempfile::tempdir().unwrap();
+        let [quick, all] = [false, true].map(|all| Trial::run(dir.path(), ONCE, all).unwrap());
+        let works = |report: &&SyncMethodReport| matches!(report.result, ProbeResult::Works(_));
+        assert_eq!(quick.sync_methods.iter().filter(works).count(), 1);
+        assert_eq!(quick.choose(dir.path()).unwrap().0, all.choose(dir.path()).unwrap().0);
     }
 
     fn works(sync_method: SyncMethod, per_second: u64) -> SyncMethodReport {

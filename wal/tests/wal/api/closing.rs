@@ -82,3 +82,53 @@ fn a_removed_log_stays_removed_after_a_power_cut() {
     lose_unsynced(&disk);
     assert_eq!(open(&disk, small()).last(), Lsn(0));
 }
+
+#[test]
+fn a_log_with_deferred_preallocation_creates_segments_only_once_it_needs_them() {
+    let options = Options { defer_preallocation: true, ..small() };
+    let (disk, wal) = create(1, options.clone());
+    wal.shrink_and_close(Lsn(0)).unwrap();
+
+    // Each round takes two blocks for markers, so only one of these needs a new segment.
+    let mut created = 0;
+    for _ in 0..10 {
+        let (wal, recovery) = recover(&disk, options.clone()).unwrap();
+        assert!(recovery.closed);
+        wal.prepare(true).unwrap();
+        wal.shrink_and_close(Lsn(0)).unwrap();
+        created += u32::from(wal.stats().preallocated_bytes > 0);
+    }
+    assert_eq!(created, 1);
+
+    let wal = open(&disk, options);
+    DATA.write(&wal, 1);
+    wal.prepare(false).unwrap();
+    assert_eq!(wal.stats().preallocated_segments, 2);
+}
+
+#[test]
+fn a_log_with_deferred_preallocation_survives_every_fault() {
+    let options = || Options { defer_preallocation: true, ..small() };
+    for count in [1, FULL_SEGMENT - 2] {
+        at_every_operation(&Fault::ALL, 1, |injection| {
+            let (disk, wal) = create(injection.at, options());
+            DATA.write(&wal, count);
+            wal.shrink_and_close(Lsn(0)).unwrap();
+
+            let mut acknowledged = count;
+            let _ = injection.run(&disk, || {
+                recover(&disk, options())?.0.shrink_and_close(Lsn(0))?;
+                let (wal, _) = recover(&disk, options())?;
+                for lsn in count + 1..count + 4 {
+                    wal.wait(wal.append(&numbered(lsn, 1000))?)?;
+                    acknowledged = lsn;
+                }
+                wal.shrink_and_close(Lsn(0))
+            });
+
+            disk.restart();
+            lose_unsynced(&disk);
+            assert!(DATA.read(&open(&disk, options()), 1).unwrap() >= acknowledged);
+        });
+    }
+}
