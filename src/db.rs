@@ -6,7 +6,7 @@
 //! (see `keys::layout`).
 
 use std::ops::Deref;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use strandline_disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
@@ -38,6 +38,31 @@ use crate::{
 pub struct Db {
     default: Keyspace,
     type_names: Arc<TypeNames>,
+}
+
+/// The place to which a copy of a store is written.
+pub(crate) struct Destination {
+    pub(crate) disk: Arc<dyn Disk>,
+    pub(crate) dir: PathBuf,
+    /// The options of the copy's WAL.
+    pub(crate) wal: strandline_wal::Options,
+}
+
+impl Destination {
+    pub(crate) fn open(source: &Store, path: &Path) -> Result<Self> {
+        let mut wal = Options::default().engine.wal;
+
+        // Under a crash test, the copy goes to the simulated disk.
+        let of_test = || Some(crate::testing::disk_for(path)?.mount());
+        if let Some(disk) = source.simulated_disk().cloned().or_else(of_test) {
+            wal.new_log_id = crate::testing::log_id(path);
+            return Ok(Self { disk, dir: crate::testing::resolve(path), wal });
+        }
+
+        // The destination may be another file system, and plain fsync works on all of them.
+        let disk = Arc::new(RealDisk::open(path, Some(SyncMethod::PortableFsync))?);
+        Ok(Self { disk, dir: path.into(), wal })
+    }
 }
 
 impl Deref for Db {
@@ -698,22 +723,8 @@ impl Db {
         if let Some(corruption) = engine.corruption() {
             return Err(corruption.into());
         }
-        let mut wal = Options::default().engine.wal;
         let is_writer = !self.store().is_read_only();
-
-        // Under a crash test, the copy goes to the simulated disk.
-        let of_test = || Some(crate::testing::disk_for(path)?.mount());
-        let (disk, path) = match self.store().simulated_disk().cloned().or_else(of_test) {
-            Some(disk) => {
-                wal.new_log_id = crate::testing::log_id(path);
-                (disk, crate::testing::resolve(path))
-            }
-            // The destination may be another file system, and plain fsync works on all of them.
-            None => {
-                let disk = RealDisk::open(path, Some(SyncMethod::PortableFsync))?;
-                (Arc::new(disk) as Arc<dyn Disk>, path.into())
-            }
-        };
+        let Destination { disk, dir, wal } = Destination::open(self.store(), path)?;
 
         let position = |index| self.store().gap().position(index);
         let log_id = wal.new_log_id;
@@ -721,7 +732,7 @@ impl Db {
 
         // Only a writer may use hard links. A table that a reader has flushed exists only in
         // memory, so a link would get the writer's table of the same name.
-        Ok(position(engine.checkpoint_with(disk, &path, wal, is_writer, history)?))
+        Ok(position(engine.checkpoint_with(disk, &dir, wal, is_writer, history)?))
     }
 
     /// Cancels the calls of [`compact_range`](Keyspace::compact_range), in all keyspaces, and of

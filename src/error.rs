@@ -157,7 +157,8 @@ pub enum Error {
     #[error(transparent)]
     Incompatible(StorageError),
     /// The disk or the operating system failed. A write that returns this error may or may not take
-    /// effect. Reopen the store and read to find out.
+    /// effect. A local store resumes by itself once the disk works again. After a later write has
+    /// succeeded, or after reopening, read to find out.
     #[error(transparent)]
     Storage(StorageError),
     /// A backup or a restore has failed because of its target or the backups in it, or was given

@@ -55,6 +55,7 @@
 //! | delete many keys | [`Keyspace::delete_range`], [`Db::drop_keyspace`] |
 //! | remove deleted values from the disk | [`Db::erase_deleted`] |
 //! | copy a store | [`Db::checkpoint`] |
+//! | rescue the intact keys of a corrupt store | [`salvage()`] |
 //! | read from another process | [`Options::read_only`], [`Db::catch_up`] |
 //! | let keys expire | [`Db::expiring_keyspace`] |
 //! | store Rust types | [`Db::typed_keyspace`], with the feature `typed` |
@@ -97,6 +98,7 @@ mod options;
 mod read_only;
 #[cfg(feature = "replicated")]
 pub mod replicated;
+mod salvage;
 mod statistics;
 mod store;
 pub mod testing;
@@ -121,6 +123,9 @@ pub use machine::{Machine, MachineHandle};
 pub use options::Options;
 #[doc(hidden)]
 pub use read_only::copy_on_write;
+#[doc(hidden)]
+pub use salvage::salvage_with;
+pub use salvage::{LostRange, Salvaged, salvage};
 pub use statistics::Statistics;
 #[doc(hidden)]
 pub use store::journal::{backups as journal_backups, discard as discard_journal};

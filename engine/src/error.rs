@@ -107,7 +107,7 @@ pub enum Error {
     /// continue, and so do writes until the memtables are full.
     #[error(
         "database is read-only: manifest write failed ({reason}); no acknowledged write is lost, \
-         so check the disk and reopen the store"
+         so check the disk; the store must be resumed or reopened"
     )]
     ReadOnly {
         /// The error of the failed write.
@@ -132,7 +132,7 @@ pub enum Error {
     /// A restore into the directory is running or was interrupted.
     #[error(
         "{} holds an unfinished restore or checkpoint; wait for it to finish, or run the restore \
-         again, or remove the checkpoint",
+         again, or remove the checkpoint or the salvaged copy",
         dir.display()
     )]
     IncompleteRestore {
@@ -155,6 +155,17 @@ impl Error {
     pub fn is_full(&self) -> bool {
         matches!(self, Error::DiskFull { .. })
             || matches!(self, Error::Wal(error) if error.is_full())
+    }
+
+    /// Returns the file that this error reports as corrupt, missing or unreadable.
+    pub fn damaged_file(&self) -> Option<&std::path::Path> {
+        match self {
+            Error::Wal(Corruption::Corruption { path, .. } | Corruption::Foreign { path, .. }) => {
+                Some(path)
+            }
+            Error::Wal(error @ Corruption::Io { path, .. }) if error.is_unreadable() => Some(path),
+            _ => None,
+        }
     }
 
     /// Describes a structure that is invalid as a whole.

@@ -41,6 +41,7 @@ mod value;
 
 pub use compaction::pacing::CancelToken;
 pub use compaction::sorter::IngestionSize;
+pub use engine::backoff::Backoff;
 pub use engine::changes::Changes;
 pub use engine::copy::{NewHistory, write_copy};
 pub use engine::directory::{check_node_directory, check_store_directory, refuse_empty_path};
@@ -72,6 +73,7 @@ pub use table::{Compression, MemoryReservation, Miss, inspect as inspect_table};
 pub use tree::ingest::stage_batch;
 pub use tree::lsm::Tree;
 pub use tree::multi_get::{PointRead, Wanted};
+pub use tree::salvage::Salvaged;
 pub use tree::scan::Scan;
 pub use tree::verify::VerifyReport;
 pub use tree::view::View;

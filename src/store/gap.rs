@@ -14,7 +14,8 @@
 //!
 //! The first entry of a local copy is a *marker*, which records the position before the gap. Both
 //! stand for the same state. The copy thus reports position 100 until its first commit, and a feed
-//! can resume there. A restored replica has no marker, because it must start with an empty log.
+//! can resume there. A restored replica has no marker, because it must start with an empty log. A
+//! salvaged store has none either, because it may lack keys.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -38,13 +39,16 @@ const LEN_SPREAD: u64 = 1 << 41;
 #[derive(Clone, Copy)]
 pub(crate) enum CopyKind {
     /// A local store, which has the commits up to this position.
+    #[cfg(feature = "backup")]
     Local(Position),
+    /// A local store whose state is that of no position of its original.
+    Salvaged,
     /// The first replica of a new group.
     #[cfg(all(feature = "backup", feature = "replicated"))]
     Replica,
 }
 
-/// Makes the closed copy in `dir` continue after a gap. Its WAL must be empty, and its directory
+/// Makes the closed copy in `dir` continue after a gap. Its entries must be flushed, and its directory
 /// still marked as incomplete, because it does not open after a crash between these steps.
 pub(crate) fn leave(
     disk: &Arc<dyn Disk>,
@@ -59,8 +63,9 @@ pub(crate) fn leave(
 
     let copy = Engine::open_on_disk(Arc::clone(disk), dir, options)?;
     let last = Index(copy.applied().0 + len_of(copy.log().id()));
-    let (machine_state, marker) = match kind {
-        // The checkpoint of a replica has the state of replication, which a local store refuses.
+    let (machine_state, marker): (_, Option<Vec<u8>>) = match kind {
+        CopyKind::Salvaged => (Vec::new(), None),
+        #[cfg(feature = "backup")]
         CopyKind::Local(position) => (Vec::new(), Some(encode_marker(position))),
         #[cfg(all(feature = "backup", feature = "replicated"))]
         CopyKind::Replica => (copy.machine_state(), None),

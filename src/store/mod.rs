@@ -21,6 +21,7 @@
 //! | `replicated_log` | carries the writes of a replicated store through its Raft group |
 //! | [`cold_reads`] | runs the async reads that need the disk in background jobs |
 //! | [`cleaning`] | deletes expired and abandoned data |
+//! | [`resume`] | lets a local store continue after a disk error |
 //! | [`catch_up`] | lets a read-only store follow the writer in another process |
 //! | [`clock`] | notices when the clock is set back, and keeps the time of commands from following it |
 //! | [`expiry`] | decides whether a key that a read has found has expired |
@@ -41,6 +42,7 @@ mod queue;
 mod renewals;
 #[cfg(feature = "replicated")]
 pub(crate) mod replicated_log;
+mod resume;
 mod seen_expired;
 pub(crate) mod write;
 
@@ -122,6 +124,8 @@ enum Access {
         writer: Arc<Writer>,
         /// The job that deletes expired keys.
         purger: Option<Arc<Job>>,
+        /// The job that resumes a local store after a disk error.
+        resumer: Option<Arc<Job>>,
         _not_inherited: NotInherited,
     },
     /// A read-only store. `writer` holds the engine of the latest recovery, and refuses all writes.
@@ -168,7 +172,9 @@ impl Store {
                 let _ = purge::follow_clock(&writer);
             }
             let purger = options.engine.background.then(|| purge::start(&writer)).transpose()?;
+            let resumes = options.engine.background && writer.log().is_local();
             Access::Writing {
+                resumer: resumes.then(|| resume::start(&writer)).transpose()?,
                 queue: Arc::new(Queue::new(Arc::clone(&writer))),
                 purger: purger.map(Arc::new),
                 _not_inherited: not_inherited(&writer, dir),
@@ -602,16 +608,14 @@ impl Store {
         let was_open = self.lifecycle.check().is_ok();
         self.lifecycle.close()?;
         self.cold_reads.close();
-        let Access::Writing { queue, writer, purger, .. } = &self.access else {
+        let Access::Writing { queue, writer, .. } = &self.access else {
             if let Access::Reading { renewals, .. } = &self.access {
                 renewals.release();
             }
             return self.writer_unchecked().close();
         };
 
-        if let Some(purger) = &purger {
-            purger.stop();
-        }
+        self.stop_jobs();
         let found = if was_open { self.check_directory() } else { Ok(()) };
 
         // Stopping the queue waits for its current writes, which may be waiting for a leader.
@@ -619,6 +623,20 @@ impl Store {
         let closed = writer.close();
         queue.stop();
         closed.and(found)
+    }
+
+    /// Stops the jobs that use the writer.
+    fn stop_jobs(&self) {
+        let Access::Writing { writer, purger, resumer, .. } = &self.access else { return };
+        for job in purger.iter().chain(resumer) {
+            job.stop();
+        }
+
+        // This is the last chance for the writes that were acknowledged from memory. If it fails,
+        // closing reports that.
+        if resumer.is_some() && writer.engine().should_resume() {
+            let _ = writer.resume();
+        }
     }
 
     /// Fails if the directory of a local store was removed or replaced. The WAL looks for that only
@@ -644,13 +662,12 @@ impl Drop for Store {
         }
 
         match &self.access {
-            Access::Writing { queue, writer, purger, .. } if is_forked => {
-                std::mem::forget((Arc::clone(queue), Arc::clone(writer), purger.clone()));
+            Access::Writing { queue, writer, purger, resumer, .. } if is_forked => {
+                std::mem::forget((Arc::clone(queue), Arc::clone(writer)));
+                std::mem::forget((purger.clone(), resumer.clone()));
             }
-            Access::Writing { queue, purger, .. } => {
-                if let Some(purger) = &purger {
-                    purger.stop();
-                }
+            Access::Writing { queue, .. } => {
+                self.stop_jobs();
                 queue.stop();
             }
             Access::Reading { writer, renewals, .. } if is_forked => {

@@ -27,6 +27,7 @@ mod prefix_filter;
 #[path = "../../replication/node/tests/integration/relay.rs"]
 mod relay;
 mod replicated;
+mod salvage;
 mod space;
 mod types;
 mod unknown_fields;

@@ -83,6 +83,7 @@ pub(crate) struct Background {
     /// Notified when a slice has ended or failed.
     slice_ended: Condvar,
     pub(super) scrubber: Scrubber,
+    pub(super) on_failure: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Empty in a store whose owner drives the work.
     jobs: OnceLock<Jobs>,
 }
@@ -170,6 +171,7 @@ impl Background {
             state: Mutex::default(),
             slice_ended: Condvar::new(),
             scrubber: Scrubber::default(),
+            on_failure: OnceLock::new(),
             jobs: OnceLock::new(),
         })
     }
@@ -411,8 +413,11 @@ impl Background {
     }
 
     /// Does the periodic work that no event triggers: trimming the WAL, flushing a memtable that
-    /// deletes much data, and retrying compactions.
+    /// deletes much data, retrying compactions, and reporting a failure that no writer has met.
     fn poll(&self, poll: &mut Poll) {
+        if self.is_stopped() {
+            self.report_failure();
+        }
         // An idle WAL seals its large active segment, which only a later trim removes.
         self.trim();
 
@@ -456,9 +461,17 @@ impl Background {
         let tree = &self.tree;
         let may_exceed_budget =
             tree.options.memory_budget.is_some() && tree.applied() > tree.flushed();
-        let has_failed = self.lock().error.is_some();
+        let has_failed = self.is_stopped() || self.lock().error.is_some();
         let has_obsolete = !tree.obsolete.lock().expect(LIST_LOCK).is_empty();
         self.trims && !(may_exceed_budget || has_failed || has_obsolete || tree.is_short_of_space())
+    }
+
+    /// Returns to the usual interval of the periodic work. Every write calls this.
+    pub(crate) fn end_rest(&self) {
+        if self.rest_ms.load(Ordering::Relaxed) > 0 {
+            self.rest_ms.store(0, Ordering::Relaxed);
+            self.wake_first_flush();
+        }
     }
 
     fn rest(&self) -> Duration {
@@ -590,9 +603,22 @@ impl Background {
         (self.tree.stalled() && self.tree.corruption().is_none()).then_some(reason)
     }
 
-    /// Returns whether work is refused because the manifest has failed.
-    pub(crate) fn is_read_only(&self) -> bool {
-        matches!(self.lock().error, Some(Error::ReadOnly { .. }))
+    /// Implements [`Engine::has_failed_write`](crate::Engine::has_failed_write).
+    pub(crate) fn has_failed_write(&self) -> bool {
+        matches!(self.wal.failure(), Some(strandline_wal::Error::Poisoned { .. }))
+            || matches!(self.lock().error, Some(Error::ReadOnly { .. }))
+    }
+
+    /// Returns whether the WAL, the manifest or the applying of entries has stopped.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.has_failed_write() || self.committer.check().is_err()
+    }
+
+    /// Calls the function of [`Engine::on_failure`](crate::Engine::on_failure).
+    pub(crate) fn report_failure(&self) {
+        if let Some(wake) = self.on_failure.get() {
+            wake();
+        }
     }
 
     /// Forgets the last failure, and tries the work again.
@@ -670,11 +696,7 @@ impl Background {
     /// Applies backpressure before a write is appended. It blocks while the tree is stalled, which
     /// happens only if writers outrun the throttle.
     pub(crate) fn admit(&self, throttle: &Throttle) -> Result<()> {
-        if self.rest_ms.load(Ordering::Relaxed) > 0 {
-            self.rest_ms.store(0, Ordering::Relaxed);
-            self.wake_first_flush();
-        }
-
+        self.end_rest();
         let (pressure, _) = self.tree.pressure();
         // Without jobs, a pause would not shrink the backlog, so the writer runs a slice instead.
         if pressure >= HELP_FROM && !self.has_jobs() && self.flush()? == Worked::Idle {

@@ -5,8 +5,6 @@
 //! and polls for their completion, or leaves them to threads that run `lead`. In both cases, the
 //! WAL's durability hook applies the entries.
 
-use strandline_wal::Space;
-
 use super::Inner;
 use crate::{Engine, Error, Result};
 
@@ -32,7 +30,19 @@ impl Engine {
 
     /// Returns whether a failed write has stopped the WAL or the manifest. This does no I/O.
     pub fn has_failed_write(&self) -> bool {
-        self.inner.wal.stats().space == Space::Poisoned || self.inner.background.is_read_only()
+        self.inner.background.has_failed_write()
+    }
+
+    /// Returns whether a disk error has stopped the store, and [`resume`](Engine::resume) may help.
+    pub fn should_resume(&self) -> bool {
+        self.inner.background.is_stopped() && self.can_resume()
+    }
+
+    /// Sets a function that is called after a disk error has stopped the store, and again every few
+    /// seconds. It may run under any lock, so it should only wake a job. Only the first call of this
+    /// method has an effect.
+    pub fn on_failure(&self, wake: impl Fn() + Send + Sync + 'static) {
+        self.inner.background.on_failure.get_or_init(|| Box::new(wake));
     }
 
     /// Returns why tables cannot be written, while writes are rejected with [`Error::Stalled`] for
@@ -77,6 +87,7 @@ impl Engine {
         result.map_err(|error| {
             let error = Error::from(error);
             self.inner.committer.log_failed(&error);
+            self.inner.background.report_failure();
             error
         })
     }

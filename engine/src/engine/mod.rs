@@ -30,6 +30,7 @@ use crate::{
 };
 
 mod background;
+pub(crate) mod backoff;
 pub(crate) mod changes;
 mod commit;
 pub(crate) mod copy;
@@ -467,6 +468,7 @@ impl Engine {
     /// Returns whether [`admit`](Engine::admit) would succeed without any wait or work.
     fn admits_at_once(&self) -> bool {
         let Inner { commit, background, tree, committer, .. } = &*self.inner;
+        background.end_rest();
         *commit == Commit::WhenDurable
             && background.has_jobs()
             && !tree.stalled()

@@ -17,7 +17,7 @@ pub(crate) mod lsm;
 pub(crate) mod multi_get;
 mod puts_since;
 mod reclaim;
-mod salvage;
+pub(crate) mod salvage;
 pub(crate) mod scan;
 pub(crate) mod scrub;
 mod stats;

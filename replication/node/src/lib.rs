@@ -52,7 +52,6 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, clippy::disallowed_types))]
 
 #[doc(hidden)]
-pub mod backoff;
 pub mod backup;
 #[doc(hidden)]
 pub mod breaker;

@@ -5,10 +5,6 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::path::PathBuf;
-
-use strandline_disk::Error as Fault;
-use strandline_engine::Error;
 
 use crate::encoding::key::USER_KEY_LEN_MAX;
 pub use crate::encoding::malformed;
@@ -188,17 +184,6 @@ pub enum Failure {
     /// The storage engine failed or returned malformed data.
     #[error(transparent)]
     Store(#[from] strandline_engine::Error),
-}
-
-/// Returns the file that `error` reports as corrupt, missing or unreadable.
-pub(crate) fn damaged_file(error: &Error) -> Option<PathBuf> {
-    match error {
-        Error::Wal(Fault::Corruption { path, .. } | Fault::Foreign { path, .. }) => {
-            Some(path.clone())
-        }
-        Error::Wal(fault @ Fault::Io { path, .. }) if fault.is_unreadable() => Some(path.clone()),
-        _ => None,
-    }
 }
 
 /// The error for a request whose slot is not open in this group. The request was not executed.

@@ -141,10 +141,7 @@ fn replay(
     database: Option<&DatabaseLayout>,
     is_of_node: bool,
 ) -> Result<(Engine, Arc<Shared>)> {
-    let mut options = EngineOptions { group, background: false, ..EngineOptions::default() };
-    options.engine.is_reader = true;
-    options.engine.allows_lost_tables = true;
-
+    let options = EngineOptions { group, ..EngineOptions::default() }.for_salvage();
     let (mut machine, shared) = restore::machine(group, database);
     shared.skip_damage_in_replay();
     if is_of_node {

@@ -13,8 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use strandline_engine::{Engine, Index, Result};
-use strandline_node::backoff::Backoff;
+use strandline_engine::{Backoff, Engine, Index, Result};
 use strandline_node::platform::channel::{self, Receiver, TryRecvError};
 use strandline_node::platform::clock::{self, Instant};
 use strandline_node::platform::{disk, thread};
@@ -222,12 +221,13 @@ struct Resumption {
 impl Resumption {
     /// Starts an attempt if one is due.
     fn check(&mut self, store: &Arc<Store>) {
+        let now = Instant::now().into_std();
         let has_ended = |end: &mut Receiver<()>| end.try_recv() != Err(TryRecvError::Empty);
         if self.attempt.take_if(has_ended).is_some() {
-            self.backoff.note_attempt();
+            self.backoff.note_attempt(now);
         }
 
-        if self.attempt.is_none() && store.group().can_resume() && self.backoff.is_due() {
+        if self.attempt.is_none() && store.group().can_resume() && self.backoff.is_due(now) {
             let (running, end) = channel::bounded(1);
             self.attempt = Some(end);
             let store = store.clone();

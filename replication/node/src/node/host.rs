@@ -28,7 +28,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use strandline_disk::{Disk, rename_durably};
-use strandline_engine::MemoryBudget;
+use strandline_engine::{Backoff, MemoryBudget};
 use strandline_replication::cluster::{ClusterMap, MAP_FILE, RecoveryHistory};
 use strandline_replication::group::{Application, GroupId};
 use strandline_replication::{
@@ -38,7 +38,6 @@ use strandline_replication::{
 
 use super::histories::Comparisons;
 use super::{Inner, Node};
-use crate::backoff::Backoff;
 use crate::platform::channel::{self, RecvTimeoutError};
 use crate::platform::clock::Instant;
 use crate::platform::disk;
@@ -236,7 +235,7 @@ impl Host {
             Some(status) if !status.has_stopped || status.has_panicked => return Ok(()),
             // The first attempt needs no pause.
             None if !replica.backoff.has_attempted() => {}
-            _ if !replica.backoff.is_due() => return Ok(()),
+            _ if !replica.backoff.is_due(Instant::now().into_std()) => return Ok(()),
             // The replica has stopped and its files have vanished. The volume may only be
             // unmounted, and opening now would create an empty replica as if the disk were new.
             Some(_) if matches!(stored_id(node, id), Ok(None)) => {
@@ -255,7 +254,7 @@ impl Host {
         let mut options = self.options.clone();
         options.db.group = id;
         // Record the attempt first, so that a failure is followed by a pause.
-        replica.backoff.note_attempt();
+        replica.backoff.note_attempt(Instant::now().into_std());
         on_change(Some(&node.open_group(&options, machine)?));
         replica.on_change = Some(on_change);
         tracing::info!(group = id.0, "opened a replica");

@@ -27,7 +27,7 @@ use crate::clients::{FeedQueue, FeedQueues, Notice, SlotNotice, Window};
 use crate::encoding::databases::{self, Databases, Directory};
 use crate::encoding::head::{self, Head};
 use crate::encoding::{DATA, ELEMENTS, REPLIES, key};
-use crate::error::{damaged_file, malformed};
+use crate::error::malformed;
 use crate::slots::{Ledger, RowKey, Shard, SharedSlots, Stage};
 use crate::state::apply::{KEYSPACES, State};
 use crate::state::cache::{Cache, Write};
@@ -122,10 +122,10 @@ impl Shared {
     fn skip_renewal(&self, error: Error) -> Result<()> {
         let Some(files) = self.skipped_files.get() else { return Err(error) };
         let mut files = lock(files);
-        files.extend(damaged_file(&error));
+        files.extend(error.damaged_file().map(Into::into));
         // A later renewal of a dropped key finds no head.
         let is_missing = matches!(error, Error::Malformed { .. }) && !files.is_empty();
-        if is_missing || damaged_file(&error).is_some() { Ok(()) } else { Err(error) }
+        if is_missing || error.damaged_file().is_some() { Ok(()) } else { Err(error) }
     }
 
     /// Returns the host that the server has set, or one that does nothing.

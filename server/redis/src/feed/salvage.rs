@@ -1,20 +1,20 @@
 //! Writes the intact keys of a store whose tables are partly corrupt or missing.
 //!
-//! A key is intact if an ordinary lookup finds its newest head, and its whole value can be read.
-//! A key of an older table is therefore left out if a lost table may have replaced or deleted it.
+//! A key is intact if the [engine](strandline_engine::View::salvage) finds its newest head, and its
+//! whole value can be read.
 
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::PathBuf;
 
-use strandline_engine::Read;
+use strandline_engine::{Salvaged, Value};
 
 use super::{Feed, FeedError, FeedState, LIBRARIES_SLOT, Result, write_key};
 use crate::commands::dump;
 use crate::encoding::databases::DATABASE_COUNT;
 use crate::encoding::head::Head;
 use crate::encoding::{DATA, key};
-use crate::error::{Failure, damaged_file};
+use crate::error::Failure;
 use crate::rdb::{self, Writer};
 
 /// The most names of keys that are reported.
@@ -39,8 +39,8 @@ impl LeftOut {
         let Err(FeedError::Store(error) | FeedError::Value(Failure::Store(error))) = &result else {
             return result.map(Some);
         };
-        let Some(path) = damaged_file(error) else { return result.map(Some) };
-        self.files.insert(path);
+        let Some(path) = error.damaged_file() else { return result.map(Some) };
+        self.files.insert(path.into());
         Ok(None)
     }
 }
@@ -81,21 +81,35 @@ fn write_keys(
     left_out: &mut LeftOut,
 ) -> Result<u64> {
     let mut found = 0;
-    for data_key in sent.view.readable_keys(DATA) {
-        let Some(data_key) = left_out.tolerate(data_key.map_err(Into::into))? else { continue };
+    for salvaged in sent.view.salvage(DATA) {
+        let (data_key, row) = match salvaged? {
+            Salvaged::Intact(key, row) => (key, Ok(row)),
+            Salvaged::Uncertain { key, file } => (key, Err(file)),
+            Salvaged::Unreadable { file, .. } => {
+                left_out.files.insert(file);
+                continue;
+            }
+        };
         let epoch = key::epoch_of(&data_key);
         let Some(database) = sent.epochs.iter().position(|own| *own == epoch) else { continue };
 
         let name = key::user_key(&data_key);
-        match left_out.tolerate(read_whole(sent, &data_key, now_ms))? {
-            Some(Some(head)) => {
+        let head = match row {
+            Ok(row) => left_out.tolerate(read_whole(sent, row, now_ms))?,
+            Err(file) => {
+                left_out.files.insert(file);
+                None
+            }
+        };
+        match head {
+            Some(head) => {
                 found += 1;
                 if slots.contains(key::slot_in(&data_key)) {
                     write_key(writer, &sent.view, (database, name), &head, now_ms)?;
                 }
             }
             None if left_out.names.len() < NAMES_MAX => left_out.names.push(name.to_vec()),
-            Some(None) | None => {}
+            None => {}
         }
     }
     Ok(found)
@@ -103,8 +117,7 @@ fn write_keys(
 
 /// Returns the head of a key, after reading all of its value. A key cannot be taken back once its
 /// first piece is in the file.
-fn read_whole(state: &FeedState, data_key: &[u8], now_ms: u64) -> Result<Option<Head>> {
-    let Some(row) = state.view.get(DATA, data_key)? else { return Ok(None) };
+fn read_whole(state: &FeedState, row: Value, now_ms: u64) -> Result<Head> {
     let head = Head::decode(row)?;
     if !dump::has_expired(&state.view, &head, now_ms)? {
         let mut discard = |piece: &mut Vec<u8>| -> Result {
@@ -113,5 +126,5 @@ fn read_whole(state: &FeedState, data_key: &[u8], now_ms: u64) -> Result<Option<
         };
         dump::export(&state.view, &head, now_ms, &mut discard)?;
     }
-    Ok(Some(head))
+    Ok(head)
 }

@@ -739,6 +739,16 @@ impl Writer {
         Ok(())
     }
 
+    /// Continues after a disk error. The writes that have failed with an unknown outcome take
+    /// effect first.
+    pub(crate) fn resume(&self) -> Result<()> {
+        // One of those may drop or rename a keyspace, which later writes must be checked against.
+        let _order = self.exclusive();
+        let resumed = self.engine.resume();
+        self.listeners.notify();
+        Ok(resumed?)
+    }
+
     pub(crate) fn close(&self) -> Result<()> {
         self.close_seen_expired();
         let closed = self.log.close(&self.engine);

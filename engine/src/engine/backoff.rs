@@ -1,8 +1,7 @@
-//! The pauses between the attempts to recover a store from a disk error.
+//! The pauses between the attempts to recover a store from a disk error. The caller supplies the
+//! time, which may be simulated.
 
-use std::time::Duration;
-
-use crate::platform::clock::Instant;
+use std::time::{Duration, Instant};
 
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -21,23 +20,29 @@ pub struct Backoff {
 
 impl Backoff {
     /// Notes that the store has failed, and returns whether its pause is over.
-    pub fn is_due(&mut self) -> bool {
+    pub fn is_due(&mut self, now: Instant) -> bool {
+        self.pause_left(now).is_zero()
+    }
+
+    /// Like [`is_due`](Self::is_due), but returns the rest of the pause.
+    pub fn pause_left(&mut self, now: Instant) -> Duration {
         if self.due.is_none() {
-            let has_run = self.attempted.is_some_and(|at| at.elapsed() > PAUSE_MAX);
+            let has_run = self.attempted.is_some_and(|at| now.duration_since(at) > PAUSE_MAX);
             let pause = if has_run { Duration::ZERO } else { 2 * self.pause };
             self.pause = pause.clamp(PAUSE_MIN, PAUSE_MAX);
         }
-        let now = Instant::now();
-        self.due.get_or_insert(now + self.pause);
-        self.due.take_if(|at| *at <= now).is_some()
+        let left = self.due.get_or_insert(now + self.pause).duration_since(now);
+        self.due.take_if(|_| left.is_zero());
+        left
     }
 
     /// Records an attempt to open or resume the store.
-    pub fn note_attempt(&mut self) {
-        self.attempted = Some(Instant::now());
+    pub fn note_attempt(&mut self, now: Instant) {
+        self.attempted = Some(now);
     }
 
-    pub(crate) fn has_attempted(&self) -> bool {
+    /// Returns whether any attempt has been recorded.
+    pub fn has_attempted(&self) -> bool {
         self.attempted.is_some()
     }
 }
