@@ -29,6 +29,8 @@ mod error;
 mod manifest;
 mod memory;
 mod memtable;
+#[doc(hidden)]
+pub mod monitoring;
 mod options;
 mod recovery;
 mod stats;

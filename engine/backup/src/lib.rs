@@ -35,6 +35,8 @@ mod progress;
 mod prune;
 mod restore;
 mod retention;
+#[doc(hidden)]
+pub mod schedule;
 mod snapshot;
 mod target;
 mod verify;

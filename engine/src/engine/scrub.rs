@@ -12,7 +12,7 @@
 //! | WAL segment | flushed from memory and trimmed; a replica fetches the entries from a peer |
 //! | manifest | written again from memory, and counted; reported only if that fails |
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -81,6 +81,8 @@ pub(super) struct Scrubber {
     passes: AtomicU64,
     /// The corruption in a manifest that could not be written again.
     manifest_finding: Mutex<Option<strandline_wal::Error>>,
+    /// Whether the present corruption has been logged.
+    has_logged: AtomicBool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -129,11 +131,26 @@ impl Scrubber {
             step = Step { len: step.len + log.bytes, has_ended_pass: log.finished };
         }
 
+        self.log_new_finding(tree, wal);
         if step.has_ended_pass {
             self.passes.fetch_add(1, Ordering::Relaxed);
             *phase = Phase::Manifest;
         }
         step
+    }
+
+    /// Logs that the store has become corrupt. An idle store has no caller who would get an error.
+    fn log_new_finding(&self, tree: &Tree, wal: &Wal) {
+        let in_tree = tree.corruption().map(|error| error.to_string());
+        let in_manifest = || self.manifest_finding().as_ref().map(ToString::to_string);
+        let in_log = || wal.corruptions().first().map(|found| found.path.display().to_string());
+        let finding = in_tree.or_else(in_manifest).or_else(in_log);
+
+        if !self.has_logged.swap(finding.is_some(), Ordering::Relaxed)
+            && let Some(finding) = finding
+        {
+            tracing::error!(finding, "a file of the store is corrupt; check the disk");
+        }
     }
 
     fn manifest_finding(&self) -> MutexGuard<'_, Option<strandline_wal::Error>> {

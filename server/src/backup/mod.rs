@@ -1,9 +1,6 @@
 //! The server's backups: on a schedule, on demand, and restoring them.
 //!
-//! One node is responsible for the backups of each group: the live node with the oldest replica.
-//! That choice rarely changes, which keeps the incremental uploads small. It needs no consensus,
-//! because two nodes that back up the same group at once do no harm. If the responsible node
-//! reports no progress, the next one takes over until the first has archived again.
+//! One node at a time backs up each group. `strandline_node::backup::Reporters` decides which.
 //!
 //! | module | work |
 //! |---|---|
@@ -26,14 +23,14 @@ pub mod state;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use strandline_backup::schedule::SKEW_MAX_MS;
 use strandline_node::backup::{
-    self, Archive, Archiver, Created, Error, Progress, Retention, Target,
+    self, Archive, Archiver, Created, Error, Progress, Reporters, Retention, Target, candidates,
 };
 use strandline_node::platform::clock::Instant;
 use strandline_node::{GroupId, Node, NodeId};
-use strandline_replication::cluster::Health;
 
-use crate::backup::state::{Backups, Reporters, SharedArchiver, Status};
+use crate::backup::state::{Backups, SharedArchiver, Status};
 use crate::core::events::{Event, Record};
 use crate::peers::{self, Json, notify, requests, serve_async};
 use crate::sync::lock;
@@ -43,9 +40,6 @@ pub(crate) use schedule::{review, stop};
 
 /// The name of the Redis state machine in manifests.
 const PROGRAM: &str = "redis";
-
-/// The clocks of the nodes are assumed to agree to within this many milliseconds.
-const SKEW_MAX_MS: u64 = 60_000;
 
 requests! {
     /// Reports the state of a group's archive.
@@ -91,21 +85,6 @@ fn groups(backups: &Backups) -> Vec<GroupId> {
         Some(node) => node.map().iter().flat_map(|map| map.groups.keys().copied()).collect(),
         None => backups.core.stores().iter().map(|store| store.id()).collect(),
     }
-}
-
-/// Returns the nodes that can back up a group, starting with the responsible one.
-fn candidates(node: &Node, group: GroupId) -> Vec<NodeId> {
-    let map = node.map();
-    let liveness = node.liveness();
-    let plan = map.as_ref().and_then(|map| map.groups.get(&group));
-    let copies = plan.iter().flat_map(|plan| &plan.replicas).filter(|copy| !copy.is_witness);
-
-    // A node that has lost its disk keeps its place in the plan, but gets a new generation. It can
-    // archive nothing until it is rebuilt, and its log then cannot continue the archive.
-    let mut copies: Vec<_> = copies.collect();
-    copies.sort_by_key(|copy| copy.replica.generation());
-    let nodes = copies.into_iter().map(|copy| copy.node());
-    nodes.filter(|id| liveness.health(*id) != Health::Down).collect()
 }
 
 /// Returns the archiver in `slot`, after opening it if there is none.
@@ -317,18 +296,9 @@ fn record(
         }
     }
 
-    // A time from a clock that was ahead must not hide the later reports.
-    let limit_ms = backups.core.now_ms() + SKEW_MAX_MS;
-    let merge = |known_ms: u64, reported_ms: u64| {
-        let replaces = known_ms > limit_ms && reported_ms != 0;
-        if replaces { reported_ms } else { known_ms.max(reported_ms) }
-    };
-
     let mut groups = lock(&backups.groups);
     let status = groups.entry(group).or_default();
-    status.last_backup_ms = merge(status.last_backup_ms, report.last_backup_ms);
-    status.last_archive_ms = merge(status.last_archive_ms, report.last_archive_ms);
-    status.error = report.error;
+    status.merge(report, backups.core.now_ms());
     status.clone()
 }
 

@@ -1,16 +1,19 @@
 //! Scheduled backups and the log archive.
 //!
 //! Each group for which this node is responsible has a thread, so a slow upload or an unreachable
-//! target delays neither clients nor other groups. The schedule counts from the newest backup in
-//! the target, so restarts do not postpone it. From then on it uses the monotonic clock, so that a
-//! wall clock that jumps neither stops it nor causes extra backups.
+//! target delays neither clients nor other groups. `strandline_backup::schedule` decides
+//! what is due.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use strandline_backup::schedule::{
+    Age, Program, STALLED_AFTER, STOP_TIMEOUT, Schedule, is_overdue,
+};
+use strandline_engine::Index;
 use strandline_node::GroupId;
-use strandline_node::backup::{self, Archiver, Error, Progress};
+use strandline_node::backup::{self, Archiver, Created, Error, Progress, Reporters};
 use strandline_node::breaker::CircuitBreaker;
 use strandline_node::platform::channel::{self, Receiver, RecvTimeoutError};
 use strandline_node::platform::clock::{self, Instant};
@@ -20,30 +23,19 @@ use super::{
     announce, back_up, candidates, check_complete, configured_url, groups, known_error,
     open_archiver, publish, publish_error,
 };
-use crate::backup::state::{Age, Backups, Reporters, SharedArchiver, Worker};
+use crate::backup::state::{Backups, SharedArchiver, Worker};
 use crate::core::Store;
 use crate::core::events::Event;
 use crate::sync::lock;
 
 /// How often a worker checks whether anything is due, and retries after a failure.
 const TICK: Duration = Duration::from_secs(1);
-/// The interval between searches for deleted objects. An object store charges for listings, so it
-/// grows by as much for each [`OBJECTS_PER_INTERVAL`] objects.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-const OBJECTS_PER_INTERVAL: usize = 5000;
 /// After several failures in a row, the target is tried at this interval.
 const BREAKER_COOLDOWN: Duration = Duration::from_secs(15);
-/// A backup is overdue after one and a half intervals and this much more.
-const OVERDUE_GRACE: Duration = Duration::from_secs(60);
-/// The time without progress after which the archive counts as failed. It leaves another node the
-/// time to stand in.
-const STALLED_AFTER: Duration = Duration::from_secs(45);
-/// The reason that is reported for that.
+/// The reason that is reported after [`STALLED_AFTER`].
 const STALLED: &str = "its log has not been archived for 45 seconds";
 /// The reason that is reported for a group on which no node reports.
 const UNREPORTED: &str = "no node reports on it; give all nodes the same backup-to";
-/// How long a shutdown waits for the last entries to be archived.
-const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Starts and stops workers as the settings and the cluster change. Housekeeping calls this.
 pub(crate) fn review(backups: &Arc<Backups>) {
@@ -151,20 +143,16 @@ fn start(backups: &Arc<Backups>, store: &Arc<Store>, url: &str) -> Worker {
     let archiver = Arc::<SharedArchiver>::default();
     let started = Instant::now();
 
-    let schedule = Schedule {
+    let runner = Runner {
         backups: backups.clone(),
         group: store.id(),
         url: url.into(),
         progress: progress.clone(),
         shared: archiver.clone(),
         started,
-        archived: None,
-        next_check: started,
-        period: backups.core.config().backup_retention().period(),
-        newest: Age::default(),
     };
     // If no thread can be started, the next review tries again.
-    let thread = thread::spawn("backup", move || schedule.run(&stopped)).ok();
+    let thread = thread::spawn("backup", move || runner.run(&stopped)).ok();
 
     let url = url.into();
     let store = Arc::downgrade(store);
@@ -220,63 +208,49 @@ fn check_overdue(backups: &Backups, group: GroupId, worker: &mut Worker) {
         0 => worker.started.elapsed(),
         _ => worker.newest.age(last_ms, backups.core.now_ms()).unwrap_or_default(),
     };
-    let limit = backups.core.config().backup_every * 3 / 2 + OVERDUE_GRACE;
-    if age > limit && worker.started.elapsed() > OVERDUE_GRACE {
+    if is_overdue(age, backups.core.config().backup_every, worker.started.elapsed()) {
         backups.core.events.emit(Event::BackupOverdue { group: group.0, age_s: age.as_secs() });
     }
 }
 
-/// Returns whether the newest state can no longer be restored, if a check is due. The check then
-/// stays due, so a new backup is tried until one succeeds.
-fn lacks_objects(
-    backups: &Backups,
-    archiver: &Archiver,
-    next_check: &mut Instant,
-) -> backup::Result<bool> {
-    if Instant::now() < *next_check {
-        return Ok(false);
-    }
-
-    match archiver.check_objects() {
-        Ok(objects) => {
-            let intervals = 1 + (objects / OBJECTS_PER_INTERVAL) as u32;
-            *next_check = Instant::now() + CHECK_INTERVAL * intervals;
-            Ok(false)
-        }
-        // The backup has just been pruned, which the next round of archiving notices.
-        Err(Error::NoBackup(_)) => Ok(false),
-        Err(error) if error.is_damage() => {
-            let group = archiver.archive().group().0;
-            backups.core.events.emit(Event::BackupFailed { group, reason: error.to_string() });
-            Ok(true)
-        }
-        Err(error) => Err(error),
-    }
-}
-
-struct Schedule {
+/// The work of one group's thread.
+struct Runner {
     backups: Arc<Backups>,
     group: GroupId,
     url: String,
     progress: Arc<Progress>,
     shared: Arc<SharedArchiver>,
     started: Instant,
-    /// When the log was last archived.
-    archived: Option<Instant>,
-    /// When the target is next searched for deleted objects.
-    next_check: Instant,
-    /// The period that was configured at the last round of work.
-    period: Duration,
-    newest: Age,
 }
 
-impl Schedule {
-    fn run(mut self, stopped: &Receiver<()>) {
+impl Program for Runner {
+    fn now_ms(&self) -> u64 {
+        self.backups.core.now_ms()
+    }
+
+    fn back_up(&self, archiver: &mut Archiver) -> backup::Result<Created> {
+        back_up(&self.backups, &self.shared, archiver, &self.url, &self.progress)
+    }
+
+    fn report_gap(&self, last: Index) {
+        let gap = Event::BackupGap { group: self.group.0, after_index: last.0 };
+        self.backups.core.events.emit(gap);
+    }
+
+    fn report_damage(&self, error: &Error) {
+        let failure = Event::BackupFailed { group: self.group.0, reason: error.to_string() };
+        self.backups.core.events.emit(failure);
+    }
+}
+
+impl Runner {
+    fn run(self, stopped: &Receiver<()>) {
+        let mut schedule = Schedule::new(self.backups.core.config().backup_retention());
         let mut breaker = CircuitBreaker::new(BREAKER_COOLDOWN);
         let mut is_first = true;
         loop {
             if breaker.check(clock::steady_us()).is_ok() {
-                match self.work() {
+                match self.work(&mut schedule) {
                     Ok(false) => self.repeat_report(),
                     Err(Error::Cancelled) => {}
                     // A missing quorum has its own event, and a lasting one stalls the archive.
@@ -300,7 +274,7 @@ impl Schedule {
     }
 
     /// Does whatever is due, and returns whether there was anything.
-    fn work(&mut self) -> backup::Result<bool> {
+    fn work(&self, schedule: &mut Schedule) -> backup::Result<bool> {
         // By a wrong clock, a backup could seem due, and would make the others seem older.
         if self.backups.core.store(self.group).is_some_and(|store| !store.group().knows_time()) {
             return Ok(false);
@@ -311,41 +285,9 @@ impl Schedule {
         self.shared.gaps.get_or_init(|| archiver.gap_monitor());
 
         let retention = self.backups.core.config().backup_retention();
-        let every = retention.every;
-        // A restart forgets `CONFIG SET`, so a backup must record a longer period at once.
-        let has_longer_period = retention.period() > self.period;
-        let mut is_backup_due = |archiver: &Archiver| {
-            let age = |(time_ms, _)| self.newest.age(time_ms, self.backups.core.now_ms());
-            archiver.times_ms().and_then(age).is_none_or(|age| age >= every)
-        };
-        let is_log_due = self.archived.is_none_or(|at| at.elapsed() >= Archiver::LOG_INTERVAL)
-            || archiver.is_log_urgent();
-        if is_backup_due(archiver) {
-            // An earlier run of this node or another node may have taken one.
-            archiver.resume()?;
-        } else if !is_log_due && !has_longer_period {
+        if !schedule.work(archiver, retention, Archiver::LOG_INTERVAL, self)? {
             return Ok(false);
         }
-        let started = Instant::now();
-        match archiver.archive_log() {
-            Err(Error::Gap(index)) if self.archived.is_some() => {
-                let gap = Event::BackupGap { group: self.group.0, after_index: index.0 };
-                self.backups.core.events.emit(gap);
-            }
-            Err(Error::Gap(_)) => {}
-            archived => archived?,
-        }
-        self.archived = None;
-        if has_longer_period
-            || is_backup_due(archiver)
-            || lacks_objects(&self.backups, archiver, &mut self.next_check)?
-        {
-            let created =
-                back_up(&self.backups, &self.shared, archiver, &self.url, &self.progress)?;
-            self.newest = Age::since(created.backup.time_ms(), started);
-        }
-        self.period = retention.period();
-        self.archived = Some(started);
         self.backups.core.events.emit_change(Event::BackupGapEnded { group: self.group.0 });
 
         self.check_target(archiver)?;

@@ -4,18 +4,20 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use strandline_backup::schedule::Age;
 use strandline_engine::Index;
-use strandline_node::backup::{Archiver, GapMonitor, Progress};
+use strandline_node::GroupId;
+use strandline_node::backup::{Archiver, GapMonitor, Progress, Reporters};
 use strandline_node::platform::channel::Sender;
 use strandline_node::platform::clock::Instant;
 use strandline_node::platform::thread::JoinHandle;
-use strandline_node::{GroupId, NodeId};
 
 use crate::core::{Core, Store};
 use crate::sync::lock;
+
+pub use strandline_backup::schedule::Status;
 
 /// The state of a server's backups.
 #[derive(Debug)]
@@ -36,24 +38,6 @@ pub struct Backups {
     pub(crate) jobs: Mutex<VecDeque<(u64, JobState)>>,
     /// The tasks of any node's jobs, by job and group.
     pub(crate) tasks: Mutex<BTreeMap<(u64, u64), Arc<Task>>>,
-}
-
-/// The state of the backups in the configured target. Times are Unix times in milliseconds, and 0
-/// means "never" or "not known yet".
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
-    /// The time of the newest backup.
-    pub last_backup_ms: u64,
-    /// All writes that were acknowledged before this time can be restored.
-    pub last_archive_ms: u64,
-    /// The reason why the last attempt failed, if it did.
-    pub error: Option<String>,
-    /// Whether there is a group for which no node has reported a backup.
-    #[serde(skip)]
-    pub awaits_first_backup: bool,
-    /// Whether the later writes of some group cannot be restored until it has a new backup.
-    #[serde(skip)]
-    pub has_gap: bool,
 }
 
 impl Backups {
@@ -77,99 +61,6 @@ impl Backups {
         lock(&self.reporters).clear();
         lock(&self.archived).clear();
         lock(&self.incomplete).take();
-    }
-}
-
-/// The nodes that archive one group, as far as their reports show. Other nodes stand in for one
-/// that is up but does not archive, for example because it is still catching up.
-#[derive(Debug)]
-pub(crate) struct Reporters {
-    /// When any node was last known to be at work, or else when this one began to listen.
-    heard: Instant,
-    /// The archived time that each node has reported last, and when that has changed.
-    archived: BTreeMap<NodeId, (u64, Instant)>,
-    /// Whether an alert has been raised for the silence since `heard`.
-    has_alerted: bool,
-}
-
-impl Reporters {
-    /// The silence after which the next node stands in. It is three intervals of the log archive.
-    const SILENCE_MAX: Duration = Duration::from_secs(30);
-    /// The silence after which the second and the third node have failed to stand in.
-    const ALERT_AFTER: Duration = Duration::from_secs(75);
-
-    pub(crate) fn new(now: Instant) -> Self {
-        Reporters { heard: now, archived: BTreeMap::new(), has_alerted: false }
-    }
-
-    /// Notes a report. A node that is behind repeats its archived time, which does not count as
-    /// work. One that reports no time is taking a backup, and an error has its own alert.
-    /// Returns whether the node has archived since its last report.
-    pub(crate) fn note(&mut self, node: NodeId, report: &Status, now: Instant) -> bool {
-        let time_ms = report.last_archive_ms;
-        let known = self.archived.get(&node);
-        let has_archived = time_ms != 0 && known.is_none_or(|(known_ms, _)| *known_ms != time_ms);
-        if has_archived {
-            self.archived.insert(node, (time_ms, now));
-        }
-        if has_archived || time_ms == 0 || report.error.is_some() {
-            self.heard = now;
-            self.has_alerted = false;
-        }
-        has_archived
-    }
-
-    /// Returns `true` once for each silence that shows that no node backs up the group.
-    pub(crate) fn take_alert(&mut self, now: Instant) -> bool {
-        now - self.heard >= Self::ALERT_AFTER && !std::mem::replace(&mut self.has_alerted, true)
-    }
-
-    /// Returns whether this node must archive the group. `preferred` has the live nodes that come
-    /// before it, and `started` is the time since which it has been archiving, if it is.
-    pub(crate) fn is_due(
-        &self,
-        preferred: &[NodeId],
-        started: Option<Instant>,
-        now: Instant,
-    ) -> bool {
-        match started {
-            Some(started) => {
-                let mut reports = preferred.iter().filter_map(|node| self.archived.get(node));
-                reports.all(|(_, changed)| *changed < started)
-            }
-            None => now - self.heard >= Self::SILENCE_MAX * preferred.len() as u32,
-        }
-    }
-
-    /// Returns the one of `nodes` that has archived the group last.
-    pub(crate) fn latest_among(&self, nodes: &[NodeId]) -> Option<NodeId> {
-        let known = self.archived.iter().filter(|(node, _)| nodes.contains(node));
-        known.max_by_key(|(_, (_, changed))| *changed).map(|(node, _)| *node)
-    }
-}
-
-/// The age of the newest backup. The wall clock is read only when a backup is first seen.
-#[derive(Debug, Default)]
-pub(crate) struct Age(Option<(u64, Duration, Instant)>);
-
-impl Age {
-    /// A backup may seem to be this far in the future, because it has the time of the leader.
-    const AHEAD_MAX_MS: u64 = 2000;
-
-    /// Returns the age of a backup that this node has begun at `started`.
-    pub(crate) fn since(time_ms: u64, started: Instant) -> Age {
-        Age(Some((time_ms, Duration::ZERO, started)))
-    }
-
-    /// Returns the age of the backup with this time, or `None` if the clock has been set back
-    /// since.
-    pub(crate) fn age(&mut self, time_ms: u64, now_ms: u64) -> Option<Duration> {
-        if self.0.is_none_or(|(known_ms, ..)| known_ms != time_ms) {
-            let age = Duration::from_millis(now_ms.saturating_sub(time_ms));
-            let is_past = time_ms <= now_ms + Self::AHEAD_MAX_MS;
-            self.0 = is_past.then(|| (time_ms, age, Instant::now()));
-        }
-        self.0.map(|(_, age, seen)| age + seen.elapsed())
     }
 }
 
@@ -257,62 +148,5 @@ pub(crate) struct Worker {
 impl Drop for Worker {
     fn drop(&mut self) {
         self.progress.cancel();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_age_of_a_backup_does_not_follow_a_clock_that_jumps() {
-        const DAY_MS: u64 = 86_400_000;
-        let mut age = Age::default();
-        let day = Duration::from_millis(DAY_MS);
-        for now_ms in [11 * DAY_MS, 400 * DAY_MS, 0] {
-            assert!((day..2 * day).contains(&age.age(10 * DAY_MS, now_ms).unwrap()));
-        }
-        assert_eq!(age.age(400 * DAY_MS, 11 * DAY_MS), None);
-    }
-
-    #[test]
-    fn each_long_silence_raises_one_alert() {
-        let start = Instant::now();
-        let at = |seconds| start + Duration::from_secs(seconds);
-        let mut reporters = Reporters::new(start);
-        assert_eq!([70, 80, 90].map(|now| reporters.take_alert(at(now))), [false, true, false]);
-
-        reporters.note(NodeId(1), &Status::default(), at(100));
-        assert_eq!([170, 180].map(|now| reporters.take_alert(at(now))), [false, true]);
-    }
-
-    #[test]
-    fn a_node_stands_in_until_a_preferred_one_has_archived() {
-        let start = Instant::now();
-        let at = |seconds| start + Duration::from_secs(seconds);
-        let report = |last_archive_ms| Status { last_archive_ms, ..Status::default() };
-        let (nodes, mut reporters) = ([NodeId(1), NodeId(2)], Reporters::new(start));
-        let due = |reporters: &Reporters, now| {
-            [0, 1, 2].map(|rank| reporters.is_due(&nodes[..rank], None, at(now)))
-        };
-        assert_eq!(due(&reporters, 0), [true, false, false]);
-
-        // Node 1 archives, takes a long backup, and then falls behind.
-        reporters.note(nodes[0], &report(5), at(10));
-        reporters.note(nodes[0], &report(0), at(20));
-        reporters.note(nodes[0], &report(5), at(40));
-        assert_eq!(due(&reporters, 49), [true, false, false]);
-        assert_eq!(due(&reporters, 50), [true, true, false]);
-        assert_eq!(due(&reporters, 80), [true, true, true]);
-
-        // Node 2 stands in, also while node 1 takes the backup that starts its timeline.
-        reporters.note(nodes[1], &report(6), at(51));
-        reporters.note(nodes[0], &report(0), at(55));
-        assert!(reporters.is_due(&nodes[..1], Some(at(50)), at(56)));
-        assert_eq!(reporters.latest_among(&nodes), Some(nodes[1]));
-
-        reporters.note(nodes[0], &report(7), at(60));
-        assert!(!reporters.is_due(&nodes[..1], Some(at(50)), at(60)));
-        assert_eq!(due(&reporters, 60), [true, false, false]);
     }
 }

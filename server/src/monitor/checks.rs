@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use strandline_disk::Volume;
 use strandline_disk::platform::{Limits, Quota, device_of};
+use strandline_engine::monitoring::is_low;
 use strandline_engine::{Durability, GroupId};
 use strandline_node::memory;
 use strandline_node::platform::{disk, task};
@@ -19,7 +20,6 @@ use strandline_replication::cluster::MAP_FILE;
 use tokio::time::sleep;
 
 use super::state::{Failures, Monitor};
-use super::status::problems::is_low;
 use crate::config::{Config, Deployment};
 use crate::core::Core;
 use crate::core::stores::admission_flags::NO_REPLICAS;

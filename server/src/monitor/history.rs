@@ -4,18 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
 
 use serde::{Deserialize, Serialize};
+use strandline_engine::monitoring::{Histogram, slow_sync_ms};
 use strandline_node::platform::clock;
 
 use crate::clients::overload::Overload;
 use crate::core::Core;
-use crate::core::stats::histogram::Histogram;
 
 const SAMPLES_MAX: usize = 300;
-/// A disk is slow if the median sync takes this long.
-const SLOW_SYNC_MS: u64 = 250;
-/// A disk is also slow if a write has waited this long. Without `durability disk`, writes wait up
-/// to two seconds on a healthy disk.
-const STALLED_MS: u64 = 3000;
 
 /// The activity of one second. A percentile is `None` if nothing was measured.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -148,8 +143,7 @@ impl History {
     pub(crate) fn slow_sync_ms(&self) -> Option<u64> {
         // A very slow disk finishes no sync in some seconds.
         let median_us = self.samples.iter().rev().take(5).find_map(|sample| sample.sync_p50_us);
-        let median_ms = median_us.map(|us| us / 1000).filter(|ms| *ms >= SLOW_SYNC_MS);
-        median_ms.max(Some(self.stalled_ms).filter(|ms| *ms >= STALLED_MS))
+        slow_sync_ms(median_us, self.stalled_ms)
     }
 }
 

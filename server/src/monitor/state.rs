@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use strandline_disk::Mount;
+use strandline_engine::monitoring::CERTIFICATE_DAYS_MIN;
 use strandline_node::platform::clock::Instant;
 use strandline_node::platform::disk::VolumeGauge;
 use strandline_node::{GroupId, Index, NodeId};
@@ -25,8 +26,6 @@ use crate::sync::lock;
 /// A connection thread that has not run for this long is stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
 
-/// A certificate is reported this many days before it expires.
-const CERTIFICATE_DAYS_MIN: i64 = 14;
 const DAY_S: i64 = 86_400;
 
 /// A limit is reported when this much of it is used.

@@ -38,8 +38,13 @@ impl Default for Histogram {
 impl Histogram {
     /// Adds a value.
     pub fn record(&mut self, value: u64) {
-        self.buckets[bucket_of(value)] += 1;
-        self.count += 1;
+        self.record_many(value, 1);
+    }
+
+    /// Adds a value `count` times.
+    pub fn record_many(&mut self, value: u64, count: u64) {
+        self.buckets[bucket_of(value)] += count;
+        self.count += count;
         self.max = self.max.max(value);
     }
 

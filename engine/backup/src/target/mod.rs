@@ -117,6 +117,13 @@ impl Target {
         &self.url
     }
 
+    /// Returns whether both targets have the same URL and the same key.
+    #[doc(hidden)]
+    pub fn is_same(&self, other: &Target) -> bool {
+        // The name of a chunk is a hash under the key.
+        self.url == other.url && self.chunk_name(b"") == other.chunk_name(b"")
+    }
+
     pub(crate) fn child(&self, name: &str) -> Target {
         Target { prefix: self.key(name), url: self.url_of(name), ..self.clone() }
     }

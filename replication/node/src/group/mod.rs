@@ -12,6 +12,7 @@ pub(crate) mod client;
 mod clocks;
 mod disk_worker;
 mod driver;
+mod faults;
 mod local;
 pub(crate) mod network;
 mod problem_log;
@@ -26,6 +27,7 @@ use std::time::Duration;
 
 use rustix::fd::OwnedFd;
 use strandline_disk::Disk;
+use strandline_engine::monitoring::log_recovery;
 use strandline_engine::{Durability, Engine, EngineOptions, Index};
 use strandline_replication::cluster::planner::LeaderAdvice;
 use strandline_replication::group::{
@@ -34,7 +36,6 @@ use strandline_replication::group::{
     WrongClock,
 };
 use strandline_replication::{Participation, Status};
-use strandline_wal::Tail;
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
@@ -593,39 +594,4 @@ fn watch_progress(shared: &Shared) -> Arc<Notify> {
         notify.notify_waiters();
     });
     progress
-}
-
-/// Logs what recovery found. A write torn by a crash is indistinguishable from corruption.
-fn log_recovery(db: &Engine) {
-    if db.recovery().has_skipped_damage {
-        tracing::warn!(
-            "the log is damaged where it holds no entry that the tables lack; no write is lost, \
-             but check or replace the disk"
-        );
-    }
-
-    if db.recovery().proven_loss().is_some() {
-        tracing::error!(
-            last = db.recovery().last.0,
-            "the disk has lost synced writes at the end of the log, so check or replace it; the \
-             replica fetches them from its peers, and needs `cluster recover` (`Node::recover` in the \
-             library) if it is the only voter"
-        );
-    } else if let Tail::Suspect { path, offset, first } = &db.recovery().tail {
-        tracing::warn!(
-            file = %path.display(),
-            offset,
-            "the log ends before position {first}: either a crash interrupted the write that \
-             follows, or an acknowledged write there is corrupt"
-        );
-    } else if !db.recovery().closed {
-        tracing::info!(
-            last = db.log().last().0,
-            "the log had not been closed: the process or machine crashed, or the disk lost the end \
-             of the log"
-        );
-    }
-    if let Some(corruption) = db.rebuilt() {
-        tracing::error!(%corruption, "the state is corrupt; it is being rebuilt from the log");
-    }
 }

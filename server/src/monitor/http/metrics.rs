@@ -3,52 +3,37 @@
 //! The server keeps plain counters, and a scrape copies them. A scrape asks no other node, so it
 //! also works during a partition. Each metric is listed in `docs/server/reference/metrics.md`.
 
-use std::fmt;
+use std::ops::{Deref, DerefMut};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, prometheus_text};
-use prometheus_client::metrics::MetricType;
-use prometheus_client::registry::Registry;
-use strandline_engine::{Stats, ThrottleCause};
+use strandline_engine::monitoring::metrics::{Samples, Value, seconds};
 
 use crate::core::Store;
 use crate::core::descriptors::clients_at_most;
 use crate::core::events::{Event, Mode};
-use crate::core::stats::histogram::{BOUNDS_US, Histogram};
 use crate::monitor::checks::CHECKS;
 use crate::monitor::state::Monitor;
 use crate::monitor::status::{Member, Snapshot};
 
-pub(super) use prometheus_client::encoding::prometheus_text::CONTENT_TYPE;
+pub(super) use strandline_engine::monitoring::metrics::CONTENT_TYPE;
 
-type Labels = Vec<(&'static str, String)>;
+/// The samples of one scrape.
+#[derive(Default)]
+struct Metrics(Samples);
 
-#[derive(Debug)]
-enum Value {
-    Counter(u64),
-    /// A counter of seconds.
-    Time(Duration),
-    Gauge(u64),
-    Ratio(f64),
-    Durations(Box<Histogram>),
+impl Deref for Metrics {
+    type Target = Samples;
+
+    fn deref(&self) -> &Samples {
+        &self.0
+    }
 }
 
-/// The samples of one metric.
-#[derive(Debug)]
-struct Family {
-    name: &'static str,
-    help: &'static str,
-    samples: Vec<(Labels, Value)>,
-}
-
-#[derive(Debug, Default)]
-struct Metrics {
-    families: Vec<Family>,
-    /// The labels of the samples that are added next.
-    labels: Labels,
+impl DerefMut for Metrics {
+    fn deref_mut(&mut self) -> &mut Samples {
+        &mut self.0
+    }
 }
 
 /// Returns all metrics in the Prometheus text format.
@@ -63,36 +48,7 @@ pub(super) fn render(monitor: &Monitor, snapshot: &Snapshot) -> String {
     for store in &monitor.core.stores() {
         metrics.add_storage(store);
     }
-    let mut registry = Registry::with_prefix("strandline");
-    let mut text = String::new();
-    registry.register_collector(Box::new(metrics));
-    prometheus_text::encode(&mut text, &registry).expect("writing to a string cannot fail");
-    text
-}
-
-impl Metrics {
-    /// Sets the labels of the samples that are added next.
-    fn with(&mut self, labels: &[(&'static str, &dyn fmt::Display)]) -> &mut Self {
-        self.labels = labels.iter().map(|(name, value)| (*name, value.to_string())).collect();
-        self
-    }
-
-    fn add(&mut self, name: &'static str, value: Value, help: &'static str) {
-        let sample = (self.labels.clone(), value);
-        match self.families.iter_mut().find(|family| family.name == name) {
-            Some(family) => family.samples.push(sample),
-            None => self.families.push(Family { name, help, samples: vec![sample] }),
-        }
-    }
-
-    fn gauge(&mut self, name: &'static str, value: impl TryInto<u64>, help: &'static str) {
-        self.add(name, Value::Gauge(value.try_into().unwrap_or(u64::MAX)), help);
-    }
-
-    /// Adds a counter. The encoder appends `_total` to its name.
-    fn counter(&mut self, name: &'static str, value: u64, help: &'static str) {
-        self.add(name, Value::Counter(value), help);
-    }
+    metrics.0.render()
 }
 
 #[rustfmt::skip]
@@ -304,125 +260,17 @@ impl Metrics {
                 "How long background work has waited.");
             self.gauge("backlog_stalled", backlog.is_stalled,
                 "Whether that work is due and makes no progress.");
-            self.labels.push(("unit", backlog.unit.clone()));
+            self.with(&[("group", &backlog.group), ("backlog", &backlog.name), ("unit", &backlog.unit)]);
             self.gauge("backlog_size", backlog.size, "The amount of that work.");
         }
     }
 
     fn add_storage(&mut self, store: &Store) {
-        let (engine, log) = store.engine().stats();
         let (hits, misses) = store.redis().cache.hits_and_misses();
-        let mut syncs = Histogram::default();
-        syncs.add(&log.sync_micros);
+        self.add_engine(("group", &store.id().0), store.engine());
 
         self.with(&[("group", &store.id().0)]);
-        self.add("wal_sync_duration_seconds", Value::Durations(syncs.into()),
-            "Duration of a durable write to the log.");
-        self.counter("wal_written_bytes", log.device_bytes, "Bytes written to the log.");
-        self.counter("flush_written_bytes", engine.flushed_bytes, "Bytes written by flushes.");
-        self.counter("compaction_written_bytes", engine.compaction_written_bytes,
-            "Bytes written by compactions.");
-        self.gauge("memtable_bytes", engine.active_bytes + engine.sealed_bytes,
-            "Memory of the memtables.");
         self.counter("cache_hits", hits, "Reads served from the value cache.");
         self.counter("cache_misses", misses, "Reads that missed the value cache.");
-
-        self.add_reads(store.id().0, &engine);
-        self.add_compaction(store.id().0, &engine);
-        self.add_throttle(store.id().0, &engine);
     }
-
-    fn add_reads(&mut self, group: u64, engine: &Stats) {
-        let reads = &engine.reads;
-        self.with(&[("group", &group)]);
-        self.counter("block_cache_hits", reads.block_cache_hits, "Blocks found in the cache.");
-        self.counter("block_cache_misses", reads.block_cache_misses, "Blocks read from a file.");
-        self.counter("filter_checks", reads.filter_checks, "Lookups in the filter of a table.");
-        self.counter("filter_rejections", reads.filter_rejections,
-            "Lookups in which the filter ruled the table out.");
-        self.counter("filter_false_positives", reads.filter_false_positives,
-            "Lookups that passed the filter, although the table lacked the key.");
-    }
-
-    fn add_compaction(&mut self, group: u64, engine: &Stats) {
-        self.with(&[("group", &group)]);
-        self.counter("written_bytes", engine.written_bytes, "Keys and values that were flushed.");
-        self.gauge("compaction_debt_bytes", engine.debt_bytes,
-            "Bytes that the running compactions have yet to read.");
-        self.add("write_amplification", Value::Ratio(engine.write_amplification()),
-            "Bytes written by flushes and compactions for each byte of keys and values.");
-        self.add("space_amplification", Value::Ratio(engine.space_amplification()),
-            "Estimated size of the tables, relative to their size after a full compaction.");
-        self.gauge("read_amplification", engine.read_amplification(),
-            "Sorted runs that a read may have to search.");
-
-        for (number, level) in engine.levels.iter().enumerate() {
-            self.with(&[("group", &group), ("level", &number)]);
-            self.gauge("level_tables", level.tables, "Tables in a level.");
-            self.gauge("level_bytes", level.bytes, "Size of a level.");
-            self.gauge("level_target_bytes", level.target_bytes,
-                "Size at which a level is merged into the next, or 0.");
-        }
-    }
-
-    fn add_throttle(&mut self, group: u64, engine: &Stats) {
-        let throttle = &engine.throttle;
-        self.with(&[("group", &group)]);
-        self.gauge("write_limit_bytes_per_second", throttle.rate.unwrap_or(0),
-            "The rate to which writers are throttled, or 0 if they are not.");
-        self.add("write_stalled_seconds", Value::Time(throttle.stopped),
-            "Time for which writers were stopped.");
-
-        for (cause, paused) in ThrottleCause::ALL.into_iter().zip(throttle.paused) {
-            self.with(&[("group", &group), ("cause", &cause.name())]);
-            self.add("write_throttled_seconds", Value::Time(paused),
-                "Time for which writers were slowed down.");
-        }
-    }
-}
-
-impl Collector for Metrics {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        for Family { name, help, samples } in &self.families {
-            let kind = match samples[0].1 {
-                Value::Counter(_) | Value::Time(_) => MetricType::Counter,
-                Value::Gauge(_) | Value::Ratio(_) => MetricType::Gauge,
-                Value::Durations(_) => MetricType::Histogram,
-            };
-            let mut family = encoder.encode_descriptor(name, help, None, kind)?;
-            for (labels, value) in samples {
-                if labels.is_empty() {
-                    value.encode(&mut family)?
-                } else {
-                    value.encode(&mut family.encode_family(labels)?)?
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-impl Value {
-    fn encode(&self, encoder: &mut MetricEncoder<'_>) -> fmt::Result {
-        match self {
-            Value::Counter(count) => encoder.encode_counter::<NoLabelSet, _, u64>(count, None),
-            Value::Time(time) => {
-                encoder.encode_counter::<NoLabelSet, _, u64>(&time.as_secs_f64(), None)
-            }
-            Value::Gauge(value) => encoder.encode_gauge(value),
-            Value::Ratio(value) => encoder.encode_gauge(value),
-            Value::Durations(histogram) => {
-                let bound = |us| if us == u64::MAX { f64::INFINITY } else { seconds(us) };
-                let buckets: Vec<_> =
-                    BOUNDS_US.map(bound).into_iter().zip(histogram.counts).collect();
-                let sum = seconds(histogram.sum_us);
-                let count = histogram.count();
-                encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
-            }
-        }
-    }
-}
-
-fn seconds(microseconds: u64) -> f64 {
-    Duration::from_micros(microseconds).as_secs_f64()
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use serde::Serialize;
+use strandline_engine::monitoring::{LAG_BYTES_MAX, is_low};
 use strandline_replication::cluster::SLOT_COUNT;
 
 use super::{Backlog, Member, NodeReport, NodeStatus, Snapshot, growth};
@@ -11,11 +12,6 @@ use crate::core::events::{Event, Mode, Record, Severity};
 use crate::core::stores::Fault;
 use crate::monitor::state::{Certificate, Limit, Monitor};
 
-/// A replica that lacks this many bytes lags. Ordinary bursts stay far below it.
-const LAG_BYTES_MAX: u64 = 16 << 20;
-/// A disk is low if less than a tenth is free, and less than this or the size of the node's data.
-/// The second condition keeps a small store on a large shared disk quiet.
-const DISK_FREE_MIN: u64 = 256 << 20;
 /// With this much free space, or a quarter of the disk, the reserve is not what makes a disk full.
 const DISK_FREE_AMPLE: u64 = 4 << 30;
 
@@ -118,11 +114,6 @@ fn failed_checks(snapshot: &Snapshot) -> Vec<Event> {
         }
     }
     events
-}
-
-/// Returns whether a volume of `total` bytes will soon be too full for `stored` bytes of data.
-pub(in crate::monitor) fn is_low(free: u64, total: u64, stored: u64) -> bool {
-    free < (total / 10).min(stored.max(DISK_FREE_MIN))
 }
 
 /// Finds the limits that are nearly reached. One of the whole cluster is listed only once.

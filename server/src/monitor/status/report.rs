@@ -11,7 +11,6 @@ use strandline_node::platform::thread;
 use strandline_node::{Node, NodeId, PeerStatus, Status, TICK};
 use strandline_redis::moves::Progress;
 use strandline_replication::{Participation, RecoveryStatus};
-use strandline_wal::Space;
 
 use super::BlockReport;
 use super::usage::{LoadReport, PrefixUsage};
@@ -365,9 +364,7 @@ fn durability_warning(monitor: &Monitor) -> Option<String> {
 impl ReplicaReport {
     fn of(store: &Store) -> ReplicaReport {
         let status = store.group().status();
-        let (engine, log) = store.engine().stats();
-        let finding = store.engine().findings().first().map(ToString::to_string);
-        let corruption = engine.compaction_error.clone().or(finding);
+        let faults = store.group().faults();
 
         let mut report = ReplicaReport {
             group: store.id().0,
@@ -375,13 +372,13 @@ impl ReplicaReport {
             committed: status.durable.0,
             applied: status.applied.0,
             keys: store.key_count(),
-            stored_bytes: engine.stored_bytes() + log.live_bytes,
-            is_disk_full: log.space == Space::Full,
+            stored_bytes: faults.stored_bytes,
+            is_disk_full: faults.is_disk_full,
             is_executor_stalled: store.look_at_executor().is_some_and(|seen| seen.is_stalled()),
-            failure: store.group().failure(),
-            corruption,
-            repairs: u64::from(store.engine().rebuilt().is_some()) + engine.scrub_repairs,
-            engine: EngineReport::of(store, &engine),
+            failure: faults.failure,
+            corruption: faults.corruption,
+            repairs: faults.repairs,
+            engine: EngineReport::of(store, &store.engine().stats().0),
             blocks: BlockReport::all_of(store),
             ..ReplicaReport::default()
         };
@@ -398,11 +395,7 @@ impl ReplicaReport {
             }
             if cluster.has_stopped {
                 report.leader = None;
-                report.failure.get_or_insert_with(|| "see the node's log".into());
             }
-        } else if let Some(reason) = store.engine().stall_error() {
-            // A cluster's replica stops in this state, but a standalone store keeps trying.
-            report.failure.get_or_insert(format!("tables cannot be written ({reason})"));
         }
         report
     }
@@ -417,13 +410,7 @@ impl ReplicaReport {
         self.is_changing_members = status.is_changing;
         self.voters = status.membership.voters().iter().map(|id| id.0).collect();
         self.is_recovering_tail = status.recovery_status == RecoveryStatus::RecoveringTail;
-        self.is_disk_full |= status.lacks_room;
         self.is_quorum_full = status.is_quorum_full;
-        self.repairs += status.repaired + status.states_replaced;
-        self.corruption = self.corruption.take().or(status.state_corruption.clone());
-        if status.is_log_corrupt {
-            self.corruption.get_or_insert_with(|| "entries of the log fail their checksum".into());
-        }
         if is_leader {
             let node = NodeId::hosting(status.id).0;
             let role = "voter".into();

@@ -42,6 +42,8 @@ pub mod service {
     pub const LINKS: u8 = 18;
     /// Has a replica of an embedded store write the tables of an ingestion ahead of its commit.
     pub const PREPARATION: u8 = 19;
+    /// Reports the state of the backups of an embedded store.
+    pub const BACKUP_STATUS: u8 = 20;
 }
 
 /// The size limit of a request, notification or response in bytes.

@@ -7,6 +7,8 @@
 //! how far the log is committed and confirms that the node's state is current. The server and the
 //! library get the uploader for a group from `archiver`.
 
+mod duty;
+
 use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
@@ -29,6 +31,8 @@ pub use strandline_backup::{
     Restored, Result, Retention, Target, Verified,
 };
 
+#[doc(hidden)]
+pub use self::duty::{Reporters, candidates, listen, publish};
 #[doc(hidden)]
 pub use crate::node::layout::{DatabaseLayout, Layout, Share};
 
