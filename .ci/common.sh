@@ -178,7 +178,7 @@ install_packages() {
 macos=aarch64-apple-darwin windows=x86_64-pc-windows-msvc
 required_rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 # The features of the library that need no C compiler.
-pure_features=backup,encryption,replicated,s3,simulation,tls,typed
+pure_features=backup,encryption,metrics,replicated,s3,simulation,tls,typed
 
 # Usage: rustup_has_required TARGETS...
 rustup_has_required() {

@@ -21,9 +21,9 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! All calls block, and no thread outlives a call. To back up on a schedule, keep the [`Archiver`]
-//! on a thread of your own. [`Archiver::archive`] returns the `Archive`, which lists, verifies and
-//! prunes backups.
+//! To have a store back itself up on a schedule, open it with
+//! [`Options::backups`](crate::Options::backups). The calls of this module block, and no thread
+//! outlives one. [`Archiver::archive`] returns the `Archive`, which lists, verifies and prunes backups.
 //!
 //! The calls return this module's [`Error`], which `?` turns into a
 //! [`strandline::Error`](crate::Error).
@@ -37,17 +37,13 @@ pub use strandline_backup::{
     Archive, Archiver, Backup, Catalog, Created, Error, GapMonitor, Key, Point, Progress, Pruned,
     Restored, Result, Retention, Target, Verified,
 };
-use strandline_backup::{EMBEDDED, Embedded, Restore};
+use strandline_backup::{EMBEDDED, Restore};
 use strandline_disk::{Disk, RealDisk};
-use strandline_engine::{EngineOptions, GroupId};
+use strandline_engine::EngineOptions;
 
+use crate::store::backups::open_archiver;
 use crate::store::gap::{self, CopyKind};
 use crate::{Db, Position, StorageError, testing};
-
-/// Each backup names the kind of program that wrote it, so that a restore can refuse the wrong
-/// kind. This is the name for replicated stores. Local ones use `EMBEDDED`.
-#[cfg(feature = "replicated")]
-pub(crate) const REPLICATED: &str = "replicated";
 
 /// A failure that other calls can have too gets its usual variant. The others become
 /// [`Backup`](crate::Error::Backup), so that a corrupt backup is not taken for a corrupt store.
@@ -82,20 +78,7 @@ impl Db {
             crate::Error::Closed => Error::Store(strandline_engine::Error::Closed),
             error => Error::InvalidInput(error.to_string()),
         })?;
-        writer.log().check_writable().map_err(|error| Error::InvalidInput(error.to_string()))?;
-        #[cfg(feature = "replicated")]
-        if let Some(replica) = writer.log().replica() {
-            use strandline_node::backup::archiver;
-
-            let host =
-                replica.real_host().map_err(|error| Error::InvalidInput(error.to_string()))?;
-            let node = host.node();
-            return archiver(Some(node), host.group(), node.dir(), REPLICATED, target);
-        }
-
-        let (disk, dir) = self.store().location();
-        let archive = target.archive_of(Arc::clone(disk), dir, None, GroupId::FIRST)?;
-        Ok(Archiver::new(Embedded(writer.engine().clone()), archive))
+        open_archiver(&writer, self.store().location(), target)
     }
 }
 

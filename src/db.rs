@@ -654,6 +654,8 @@ impl Db {
     /// - A replica that has not been erased can pass the values on, if it leads and sends a
     ///   snapshot.
     pub fn erase_deleted(&self) -> Result<()> {
+        #[cfg(feature = "backup")]
+        let _hurry = self.store().monitor().backups().map(|backups| backups.hurry());
         erase::run(self.store(), skip_empty_entries)
     }
 

@@ -59,8 +59,9 @@
 //! | read from another process | [`Options::read_only`], [`Db::catch_up`] |
 //! | let keys expire | [`Db::expiring_keyspace`] |
 //! | store Rust types | [`Db::typed_keyspace`], with the feature `typed` |
-//! | monitor a store | [`Db::statistics`], [`Keyspace::estimate_size`], [`Keyspace::estimate_count`] |
-//! | take incremental backups | the module `backup`, behind the feature of that name |
+//! | monitor a store | [`Db::health`], [`Db::statistics`], `metrics` behind the feature of that name |
+//! | estimate the size of a range | [`Keyspace::estimate_size`], [`Keyspace::estimate_count`] |
+//! | take incremental backups | `Options::backups` and the module `backup`, behind the feature of that name |
 //! | follow writes | [`Db::changes`], [`Keyspace::changes`] |
 //! | test your own code, also against crashes | [`Db::temporary`], [`testing::crash_test`] |
 //! | test it against failovers | `testing::cluster_test`, behind the feature `simulation` |
@@ -89,11 +90,14 @@ mod error;
 #[cfg(test)]
 mod fixture;
 mod handles;
+mod health;
 mod keys;
 mod keyspace_options;
 mod leadership;
 #[cfg(feature = "typed")]
 mod machine;
+#[cfg(feature = "metrics")]
+mod metrics;
 mod options;
 mod read_only;
 #[cfg(feature = "replicated")]
@@ -115,11 +119,14 @@ pub use handles::keyspace::Keyspace;
 pub use handles::snapshot::Snapshot;
 pub use handles::transaction::Transaction;
 pub use handles::view::{Readable, View};
+pub use health::{Health, Problem, ProblemKind, Severity};
 pub use keys::range::KeyRange;
 pub use keys::traits::{AsKey, AsPrefix, AsValue, Bytes, KeyType, ValueType};
 pub use leadership::{Leadership, LeadershipFeed};
 #[cfg(feature = "typed")]
 pub use machine::{Machine, MachineHandle};
+#[cfg(feature = "metrics")]
+pub use metrics::metrics;
 pub use options::Options;
 #[doc(hidden)]
 pub use read_only::copy_on_write;

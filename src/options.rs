@@ -8,6 +8,8 @@ use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_engine::EngineOptions;
 
 use crate::keyspace_options::PerKeyspace;
+#[cfg(feature = "backup")]
+use crate::store::backups::{Backups, Plan};
 use crate::store::check_exists;
 use crate::store::journal::PageCache;
 use crate::{Db, Durability, Error, MemoryBudget, Result};
@@ -34,6 +36,8 @@ pub struct Options {
     pub(crate) keyspaces: Arc<PerKeyspace>,
     /// Whether the store is under a crash test.
     pub(crate) is_simulated: bool,
+    #[cfg(feature = "backup")]
+    pub(crate) backups: Option<Plan>,
     #[cfg(feature = "replicated")]
     pub(crate) node: Option<crate::replicated::NodeOptions>,
     #[cfg(feature = "replicated")]
@@ -56,6 +60,8 @@ impl Default for Options {
             creates: true,
             keyspaces: Arc::default(),
             is_simulated: false,
+            #[cfg(feature = "backup")]
+            backups: None,
             #[cfg(feature = "replicated")]
             node: None,
             #[cfg(feature = "replicated")]
@@ -179,6 +185,48 @@ impl Options {
         self
     }
 
+    /// Makes the store keep its own [backups](crate::backup) in `target`. Needs the feature `backup`.
+    ///
+    /// The store takes a backup every `retention.every`, counted from the newest one in the target.
+    /// In between it archives new commits about every 5 seconds, and once more when it closes. Any
+    /// moment of the last `retention.keep` intervals can be restored, and older backups are deleted.
+    ///
+    /// If the target fails, the store keeps working, reports that in its [health](Db::health), and
+    /// catches up when the target returns. Closing waits for the target for up to 8 seconds.
+    ///
+    /// In a cluster, give every node the same arguments. One node at a time uploads, and another
+    /// takes over if that one fails. The option of one store covers all open stores of its node.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use strandline::backup::{self, Point, Retention, Target};
+    ///
+    /// # let dir = tempfile::tempdir()?;
+    /// # let [data, url, copy] = ["data", "backups", "copy"].map(|name| dir.path().join(name));
+    /// # let url = url.to_str().unwrap();
+    /// let target = Target::open(url)?;
+    /// let week = Retention { every: Duration::from_secs(24 * 3600), keep: 7 };
+    /// let db = strandline::Db::options().backups(target.clone(), week).open(&data)?;
+    /// db.put("tide", "high")?;
+    /// db.close()?;
+    ///
+    /// backup::restore(&target, &copy, &Point::Latest)?;
+    /// assert!(strandline::Db::open(&copy)?.contains_key("tide")?);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// Opening fails with [`Error::InvalidArgument`] if the interval is less than a second, `keep` is
+    /// 0, or the store is read-only or under a crash test or a cluster test.
+    #[cfg(feature = "backup")]
+    pub fn backups(
+        mut self,
+        target: strandline_backup::Target,
+        retention: strandline_backup::Retention,
+    ) -> Self {
+        self.backups = Some(Plan { target, retention });
+        self
+    }
+
     /// Makes the store one replica of a [replicated store](crate::replicated). Needs the feature
     /// `replicated`.
     ///
@@ -253,7 +301,18 @@ impl Options {
 
         let disk = RealDisk::open(path.as_ref(), self.engine.sync_method)?;
         let disk = strandline_engine::with_reserve(Arc::new(disk), path.as_ref());
-        Db::open_on(disk, path.as_ref(), &options, PageCache::of)
+        let db = Db::open_on(disk, path.as_ref(), &options, PageCache::of)?;
+
+        #[cfg(feature = "backup")]
+        if let Some(plan) = self.backups.clone() {
+            let store = db.store();
+            store.monitor().keep_backups(Backups::start(
+                plan,
+                &*store.writer()?,
+                store.location(),
+            )?);
+        }
+        Ok(db)
     }
 
     /// Fails unless `path` has a store, or these options may create one there.
@@ -296,9 +355,26 @@ impl Options {
         Err(Error::InvalidArgument(reason.into()))
     }
 
+    /// Checks the options of a store whose disk and time are simulated.
+    pub(crate) fn validate_for_test(&self) -> Result<()> {
+        #[cfg(feature = "backup")]
+        if self.backups.is_some() {
+            let reason = "a simulated store runs no schedule; leave out `Options::backups`";
+            return Err(Error::InvalidArgument(reason.into()));
+        }
+        self.validate()
+    }
+
     pub(crate) fn validate(&self) -> Result<()> {
         if self.sync_interval < Duration::from_millis(1) {
             return Err(Error::InvalidArgument("sync_interval must be at least 1 ms".into()));
+        }
+        #[cfg(feature = "backup")]
+        if let Some(plan) = &self.backups {
+            if self.is_read_only {
+                return Err(Error::InvalidArgument("a read-only store takes no backups".into()));
+            }
+            plan.validate()?;
         }
         self.keyspaces.validate()?;
         Ok(self.engine.engine.validate()?)

@@ -1,6 +1,6 @@
 //! The sizes and the activity of a store.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use strandline_engine as engine;
 use strandline_wal::Tail;
@@ -38,6 +38,30 @@ pub struct Statistics {
     /// In a replicated store, that clock is the time of a majority of the voters. A node that has
     /// just started uses its own clock until it has learned that time, which can show as a step.
     pub clock_set_back: Duration,
+    /// The writes that were committed through this node: puts, deletions, batches, transactions,
+    /// commands and changes of keyspaces. An async write counts when its future completes.
+    pub commits: u64,
+    /// The commits that have failed with [`Error::Conflict`](crate::Error::Conflict), also within
+    /// [`transact`](crate::Db::transact).
+    pub conflicts: u64,
+    /// How often a transaction was run again after a conflict.
+    pub retries: u64,
+    /// The commits that have failed and may take effect nevertheless, with
+    /// [`Error::Unknown`](crate::Error::Unknown) or [`Error::Storage`](crate::Error::Storage).
+    pub unknown_outcomes: u64,
+    /// The commits that have failed with any other error.
+    pub failed_commits: u64,
+    /// The time that the successful commits took in total. Above 64 commits a second, it and the
+    /// percentiles are estimated from a sample.
+    pub commit_time: Duration,
+    /// The median of those times, in whole microseconds. It can be a quarter too high.
+    pub commit_p50: Duration,
+    /// Their 99th percentile, likewise.
+    pub commit_p99: Duration,
+    /// The time of the newest backup that the schedule of `Options::backups` knows, on any node.
+    pub last_backup: Option<SystemTime>,
+    /// That schedule has archived every write that was acknowledged before this time.
+    pub archived_until: Option<SystemTime>,
     /// The size of all tables and value files.
     pub table_bytes: u64,
     /// The number of tables in each level, starting with level 0.
@@ -125,10 +149,24 @@ impl Statistics {
     pub(crate) fn of(store: &Store, engine: &engine::Engine) -> Self {
         let (tree, wal) = engine.stats();
         let is_suspect = matches!(engine.recovery().tail, Tail::Suspect { .. });
+        let counts = store.monitor().commits().counts();
+        let latencies = store.monitor().commits().latencies();
+        let [last_backup, archived_until] = times_of_backups(store);
         Self {
             recovered_position: store.recovered(),
             has_suspect_tail: store.recovered().is_some() && is_suspect,
             clock_set_back: store.clock_set_back(),
+
+            commits: counts.commits,
+            conflicts: counts.conflicts,
+            retries: counts.retries,
+            unknown_outcomes: counts.unknown_outcomes,
+            failed_commits: counts.failures,
+            commit_time: latencies.sum,
+            commit_p50: Duration::from_micros(latencies.micros.percentile(50.0)),
+            commit_p99: Duration::from_micros(latencies.micros.percentile(99.0)),
+            last_backup,
+            archived_until,
 
             table_bytes: tree.stored_bytes(),
             tables_per_level: tree.levels.iter().map(|level| level.tables).collect(),
@@ -171,6 +209,17 @@ impl Statistics {
             durability_warning: engine.durability_warning(),
         }
     }
+}
+
+/// Returns the time of the newest backup, and the time up to which the log is archived.
+#[cfg_attr(not(feature = "backup"), expect(unused_variables))]
+fn times_of_backups(store: &Store) -> [Option<SystemTime>; 2] {
+    #[cfg(feature = "backup")]
+    if let Some(status) = store.monitor().backups().map(|backups| backups.status()) {
+        let time = |ms| (ms > 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
+        return [status.last_backup_ms, status.last_archive_ms].map(time);
+    }
+    [None; 2]
 }
 
 /// Adds up the values of a histogram, each rounded up to the end of its bucket.

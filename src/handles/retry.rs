@@ -205,6 +205,7 @@ fn retry<T, E: From<Error>>(
         let key_lock = key_lock.unwrap_or_else(|| writer.key_lock(reach));
         let granted = key_lock.acquire(&attempts.claim, attempts.time_limit)?;
 
+        store.monitor().commits().count_retry();
         let began = waiting::now();
         let (output, write, appended) = attempt(store, &writer, &mut body)?;
         overruns += usize::from(attempts.adapt_time_limit(
@@ -218,7 +219,8 @@ fn retry<T, E: From<Error>>(
         // kept too, because the replicas may still reject the write.
         kept = (is_announced || matches!(appended, Appended::Conflict { .. })).then_some(key_lock);
         let proposed = waiting::now();
-        match writer.finish(appended) {
+        let timer = store.monitor().begin_commit(&write);
+        match store.monitor().end_commit(timer, writer.finish(appended)) {
             Err(Error::Conflict) => last = write,
             Err(error) => return Err(error.into()),
             Ok(_) => {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use strandline_node::{MemberRole, NodeId};
 
 use crate::store::Store;
+use crate::store::monitor::cluster::down_members;
 use crate::store::replicated_log::ReplicatedLog;
 use crate::store::replicated_log::host::Host;
 use crate::store::write::waiting::block_on;
@@ -36,6 +37,9 @@ pub struct Status {
     pub voters: Vec<u64>,
     /// The nodes that are still catching up.
     pub learners: Vec<u64>,
+    /// The voters and learners that this node does not hear, in ascending order. A node is listed
+    /// within a second of its failure.
+    pub down: Vec<u64>,
     /// The id and the `HOST:PORT` of each node of the cluster, in ascending order of ids. This
     /// includes nodes that are down or not in this group. It is empty if this node is fenced.
     pub addresses: Vec<(u64, String)>,
@@ -121,6 +125,7 @@ impl Group {
             term: raft.term.0,
             voters: members(false),
             learners: members(true),
+            down: down_members(host.node(), &raft),
             addresses,
             applied: Position(status.applied.0),
             is_receiving_snapshot: raft.receiving.is_some(),

@@ -12,6 +12,7 @@ use strandline_replication::cluster::{DEFAULT_DATABASE, RecoveryPlan};
 
 use super::local_data::bring_local_store;
 use super::{ModeChange, NodeOptions};
+use crate::store::backups::cluster::NodeBackups;
 use crate::store::log::Log;
 use crate::store::replicated_log::ReplicatedLog;
 use crate::store::replicated_log::handler::RequestHandler;
@@ -52,6 +53,8 @@ struct Inner {
     stores: Mutex<BTreeMap<GroupId, Weak<Store>>>,
     /// Answers the requests with which a node prepares the replicas for a large ingestion.
     preparations: Arc<PreparationService>,
+    /// Set once a store has asked for backups.
+    backups: Mutex<Option<Arc<NodeBackups>>>,
     lifecycle: Lifecycle,
 }
 
@@ -116,6 +119,7 @@ impl Node {
             options,
             stores: Mutex::default(),
             preparations: Arc::default(),
+            backups: Mutex::default(),
             lifecycle: Lifecycle::new(),
         })))
     }
@@ -157,7 +161,9 @@ impl Node {
     fn start(&self, name: &str, options: &Options, owns_node: bool) -> Result<Db> {
         options.validate_for_replica()?;
         let node = self.member()?;
-        let stores = &self.0.stores;
+        if let Some((all, plan)) = lock(&self.0.backups).as_ref().zip(options.backups.as_ref()) {
+            all.check(plan)?;
+        }
         let handler = RequestHandler::new();
         let shared = handler.shared();
         let disk = Arc::new(RealDisk::open(node.dir(), Some(SyncMethod::PortableFsync))?);
@@ -176,8 +182,27 @@ impl Node {
         let store =
             Arc::new(Store::new(engine, Log::Replicated(replica), disk, node.dir(), options)?);
         self.0.preparations.add(&node, id, store.writer()?.ingestion_space());
-        lock(stores).insert(id, Arc::downgrade(&store));
+        lock(&self.0.stores).insert(id, Arc::downgrade(&store));
+        self.keep_backups(&node, options)?;
         Ok(Db::of(store))
+    }
+
+    /// Starts the backups of every open store that has none, if any store has asked for them. A
+    /// restore needs all stores of the cluster.
+    fn keep_backups(&self, node: &node::Node, options: &Options) -> Result<()> {
+        let mut backups = lock(&self.0.backups);
+        if let Some(plan) = &options.backups {
+            backups.get_or_insert_with(|| NodeBackups::new(node, plan.clone())).check(plan)?;
+        }
+        let Some(all) = &*backups else { return Ok(()) };
+
+        let stores: Vec<_> = lock(&self.0.stores).values().filter_map(Weak::upgrade).collect();
+        for store in stores.iter().filter(|store| store.monitor().backups().is_none()) {
+            if let Ok(writer) = store.writer() {
+                store.monitor().keep_backups(all.start(&writer, store.location())?);
+            }
+        }
+        Ok(())
     }
 
     /// Changes the route, the commit rule or the minimum of replicas in sync, for all stores.
@@ -229,10 +254,15 @@ impl Node {
     pub fn close(self) -> Result<()> {
         self.0.lifecycle.close()?;
         let hosted = std::mem::take(&mut *lock(&self.0.stores));
-        let stores = hosted.values().filter_map(Weak::upgrade);
+        let stores: Vec<_> = hosted.values().filter_map(Weak::upgrade).collect();
+
+        // The stores archive their last commits at once, so that their waiting times overlap.
+        for backups in stores.iter().filter_map(|store| store.monitor().backups()) {
+            backups.begin_stop();
+        }
 
         // The results are collected first, so that one failure does not leave the rest open.
-        let closed: Vec<_> = stores.map(|store| store.close()).collect();
+        let closed: Vec<_> = stores.iter().map(|store| store.close()).collect();
         closed.into_iter().chain([self.0.joining.close().map_err(Error::from)]).collect()
     }
 }

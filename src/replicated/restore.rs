@@ -9,9 +9,8 @@ use strandline_disk::{Disk, RealDisk};
 use strandline_engine::{EngineOptions, GroupId};
 use strandline_node::backup::{Layout, replaying};
 
-use crate::backup::{
-    Archive, Backup, Error, Point, Progress, REPLICATED, Restored, Result, Target,
-};
+use crate::backup::{Archive, Backup, Error, Point, Progress, Restored, Result, Target};
+use crate::store::backups::REPLICATED;
 use crate::store::gap::{self, CopyKind};
 use crate::store::replicated_log::handler::RequestHandler;
 

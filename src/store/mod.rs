@@ -26,9 +26,13 @@
 //! | [`clock`] | notices when the clock is set back, and keeps the time of commands from following it |
 //! | [`expiry`] | decides whether a key that a read has found has expired |
 //! | [`gap`] | keeps a checkpoint or a restored backup from using the positions of its original |
+//! | [`monitor`] | counts the commits, and finds and logs the problems of the store |
+//! | `backups` | takes the scheduled backups |
 //! | [`fork`] | keeps a forked child away from the store |
 
 pub(crate) mod async_scan;
+#[cfg(feature = "backup")]
+pub(crate) mod backups;
 pub(crate) mod catch_up;
 pub(crate) mod cleaning;
 pub(crate) mod clock;
@@ -38,6 +42,7 @@ pub(crate) mod gap;
 pub(crate) mod journal;
 mod listeners;
 pub(crate) mod log;
+pub(crate) mod monitor;
 mod queue;
 mod renewals;
 #[cfg(feature = "replicated")]
@@ -66,6 +71,7 @@ use self::expiry::ReadTime;
 use self::gap::Gap;
 use self::journal::{Journal, PageCache};
 use self::log::Log;
+use self::monitor::Monitor;
 use self::queue::Queue;
 use self::renewals::{Ahead, Lapsed, Renewals};
 use self::write::binding::Binding;
@@ -91,6 +97,8 @@ impl Drop for RetryPermit {
 
 /// An open store. Dropping it stops its background work and closes it.
 pub(crate) struct Store {
+    /// It is declared first, so that its jobs stop before the writer is dropped.
+    monitor: Monitor,
     access: Access,
     lifecycle: Arc<Lifecycle>,
     /// The keyspaces in which a read has dropped an unknown field of a typed value.
@@ -161,6 +169,7 @@ impl Store {
         let gap = writer.gap();
         let recovered = has_crashed.then(|| gap.position(last));
 
+        let monitor = Monitor::new(&writer, &disk, dir, options)?;
         let access = if options.is_read_only {
             let options = Box::new(options.clone());
             let writer = Arc::new(writer.into());
@@ -183,6 +192,7 @@ impl Store {
         };
 
         Ok(Self {
+            monitor,
             access,
             lifecycle,
             losses: Arc::default(),
@@ -204,6 +214,10 @@ impl Store {
 
     pub(crate) fn lifecycle(&self) -> &Arc<Lifecycle> {
         &self.lifecycle
+    }
+
+    pub(crate) fn monitor(&self) -> &Monitor {
+        &self.monitor
     }
 
     pub(crate) fn erasure_turn(&self) -> &Mutex<()> {
@@ -545,6 +559,11 @@ impl Store {
     /// Commits a write after all async writes that were submitted before it.
     pub(crate) fn commit(&self, write: impl Into<Arc<Write>>) -> Result<Position> {
         let write = write.into();
+        let timer = self.monitor.begin_commit(&write);
+        self.monitor.end_commit(timer, self.commit_uncounted(write))
+    }
+
+    fn commit_uncounted(&self, write: Arc<Write>) -> Result<Position> {
         let writer = self.writer()?;
         writer.machine().check_outside_command()?;
 
@@ -574,6 +593,11 @@ impl Store {
 
     pub(crate) async fn commit_async(&self, write: impl Into<Arc<Write>>) -> Result<Position> {
         let write = write.into();
+        let timer = self.monitor.begin_commit(&write);
+        self.monitor.end_commit(timer, self.commit_uncounted_async(write).await)
+    }
+
+    async fn commit_uncounted_async(&self, write: Arc<Write>) -> Result<Position> {
         self.writer()?.machine().check_outside_command()?;
 
         match &self.access {
@@ -586,7 +610,7 @@ impl Store {
                 writer.finish(appended)
             }
             Access::Writing { queue, .. } if !self.is_simulated => queue.commit(write).await,
-            _ => self.commit(write),
+            _ => self.commit_uncounted(write),
         }
     }
 
@@ -616,6 +640,7 @@ impl Store {
         };
 
         self.stop_jobs();
+        self.monitor.stop();
         let found = if was_open { self.check_directory() } else { Ok(()) };
 
         // Stopping the queue waits for its current writes, which may be waiting for a leader.

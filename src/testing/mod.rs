@@ -110,7 +110,7 @@ impl TestDisk {
     ///
     /// The same as [`Options::open`].
     pub fn open_with(&self, path: impl AsRef<Path>, options: &Options) -> Result<Db> {
-        options.validate()?;
+        options.validate_for_test()?;
         #[cfg(feature = "replicated")]
         if options.node.is_some() {
             return Err(replication_refused());

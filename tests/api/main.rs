@@ -22,12 +22,14 @@ mod key_shapes;
 mod local;
 mod maintenance;
 mod model;
+mod monitoring;
 mod outdated_files;
 mod prefix_filter;
 #[path = "../../replication/node/tests/integration/relay.rs"]
 mod relay;
 mod replicated;
 mod salvage;
+mod scheduled_backups;
 mod space;
 mod types;
 mod unknown_fields;

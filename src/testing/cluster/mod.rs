@@ -301,7 +301,9 @@ where
     /// If a node would refuse the options.
     #[track_caller]
     pub fn options(self, options: Options) -> Self {
-        if let Err(error) = options.validate_for_replica() {
+        if let Err(error) =
+            options.validate_for_replica().and_then(|()| options.validate_for_test())
+        {
             panic!("a cluster test cannot open its stores with these options: {error}");
         }
         Self { options, ..self }
