@@ -22,7 +22,7 @@ use crate::store::cleaning::{erase, purge};
 use crate::store::gap;
 use crate::store::journal::PageCache;
 use crate::store::log::Log;
-use crate::store::write::{Action, INTERNAL_KEYSPACE, Write, is_internal};
+use crate::store::write::{Action, Write, is_internal};
 use crate::store::{Store, recover_local};
 use crate::{
     Batch, Bytes, ChangeFeed, Error, KeyType, Keyspace, Options, Position, Readable, Result,
@@ -270,8 +270,8 @@ impl Db {
         id: KeyspaceId,
         found: Layout,
     ) -> Result<Keyspace<K, V>> {
-        let reserve = || self.reserve_internal_keyspace();
-        Ok(self.handle(id, schemas::adopt::<K, V>(self.store(), id, found, reserve)?))
+        let (layout, unrecorded) = schemas::adopt::<K, V>(self.store(), id, found)?;
+        Ok(self.handle(id, layout).with_unrecorded(unrecorded))
     }
 
     /// Returns a handle of an existing keyspace. If its keys expire, this also starts the
@@ -300,21 +300,9 @@ impl Db {
 
             // The entry is encoded here only to refuse an invalid name before anything is written.
             engine::keyspace_create_entry(&wanted.encode())?;
-            self.reserve_internal_keyspace()?;
+            schemas::reserve_internal_keyspace(self.store())?;
             self.store().commit(Write::durable(Action::CreateKeyspace(wanted.encode())))?;
         }
-    }
-
-    /// A replicated store keeps its own rows in the first keyspace after the default one. A local
-    /// store creates that keyspace too, for schemas, and so that it can later become a replicated
-    /// store.
-    fn reserve_internal_keyspace(&self) -> Result<()> {
-        let is_missing = self.store().engine()?.keyspace(INTERNAL_KEYSPACE).is_none();
-        if is_missing && self.store().writer()?.log().is_local() {
-            self.store()
-                .commit(Write::durable(Action::CreateKeyspace(INTERNAL_KEYSPACE.into())))?;
-        }
-        Ok(())
     }
 
     /// Lists the names of all keyspaces in order of creation, starting with `default`.

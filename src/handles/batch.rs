@@ -182,13 +182,17 @@ impl Batch {
         self.write(keyspace, Edit::Put(key.to_key()?, &value.to_value()?, Some(deadline)))
     }
 
-    /// See [`FieldCheck::check`].
+    /// Makes sure that the keyspace's schema has the fields of a value that is put. See
+    /// [`FieldCheck::check`] for the rest.
     pub(super) fn check_fields<K, V>(
         &mut self,
         snapshot: Option<&Layered>,
         keyspace: &Keyspace<K, V>,
         edit: &Edit<'_>,
     ) -> Result<bool> {
+        if matches!(edit, Edit::Put(..)) {
+            keyspace.record_types()?;
+        }
         self.fields.check(&self.store, snapshot, keyspace, edit)
     }
 

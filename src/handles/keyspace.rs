@@ -11,6 +11,7 @@ use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Range};
 
 use crate::handles::retry::transact;
+use crate::handles::schemas::Unrecorded;
 use crate::handles::view::Source;
 use crate::keys::layout::{Deadline, Layout};
 use crate::keys::range::Bounds;
@@ -45,13 +46,14 @@ pub struct Keyspace<K = Bytes, V = Bytes> {
     layout: Arc<Layout>,
     /// `None` if the handle never becomes stale.
     binding: Option<Binding>,
+    unrecorded: Option<Arc<Unrecorded>>,
     types: PhantomData<fn() -> (K, V)>,
 }
 
 impl<K, V> Clone for Keyspace<K, V> {
     fn clone(&self) -> Self {
         let unbound = Self::new(Arc::clone(&self.store), self.id, Arc::clone(&self.layout));
-        Self { binding: self.binding, ..unbound }
+        Self { binding: self.binding, unrecorded: self.unrecorded.clone(), ..unbound }
     }
 }
 
@@ -69,7 +71,19 @@ impl<K: KeyType, V: ValueType> Readable<K, V> for Keyspace<K, V> {
 
 impl<K, V> Keyspace<K, V> {
     pub(crate) fn new(store: Arc<Store>, id: KeyspaceId, layout: Arc<Layout>) -> Self {
-        Self { store, id, layout, binding: None, types: PhantomData }
+        Self { store, id, layout, binding: None, unrecorded: None, types: PhantomData }
+    }
+
+    pub(crate) fn with_unrecorded(self, unrecorded: Option<Unrecorded>) -> Self {
+        Self { unrecorded: unrecorded.map(Arc::new), ..self }
+    }
+
+    /// Records the handle's types, if a full disk kept its opening from doing so.
+    #[inline]
+    pub(super) fn record_types(&self) -> Result<()> {
+        self.unrecorded
+            .as_ref()
+            .map_or(Ok(()), |types| types.record(&self.store, self.id, &self.layout))
     }
 
     /// Makes the handle fail once another keyspace takes its name.
@@ -411,8 +425,9 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
         // Each attempt of the transaction needs the key, but `impl AsKey` cannot be copied. The key
         // is therefore encoded once, and used through a handle that takes bytes as keys.
         let key = key.to_key()?;
-        let Self { store, id, layout, binding, .. } = self.clone();
-        let by_bytes = Keyspace::<Bytes, V> { store, id, layout, binding, types: PhantomData };
+        let Self { store, id, layout, binding, unrecorded, .. } = self.clone();
+        let by_bytes =
+            Keyspace::<Bytes, V> { store, id, layout, binding, unrecorded, types: PhantomData };
         transact(&self.store, |tx| {
             if !is_expected(tx.get(&by_bytes, &key)?) {
                 return Ok(false);

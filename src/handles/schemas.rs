@@ -2,10 +2,11 @@
 //! records them there.
 //!
 //! The schema is changed in a transaction, so of two programs with incompatible keys that open a
-//! new keyspace at the same time, only one succeeds. No handle is returned before that commit, so
+//! new keyspace at the same time, only one succeeds. A handle puts nothing before that commit, so
 //! the schema precedes every pair of the handle in the log.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use strandline_engine::KeyspaceId;
 
@@ -27,42 +28,79 @@ const SAMPLE_SIZE_MAX: usize = 2 << 20;
 /// Recording gives up after this many conflicts with other programs that extend the same schema.
 const ATTEMPTS_MAX: usize = 1000;
 
+/// The types of a handle that was opened on a full disk, and so could not record them.
+pub(crate) struct Unrecorded {
+    record: fn(&Arc<Store>, KeyspaceId, &Layout) -> Result<()>,
+    is_recorded: AtomicBool,
+}
+
+impl Unrecorded {
+    /// Records the types, unless that has succeeded before. A put calls this first.
+    #[cold]
+    pub(super) fn record(&self, store: &Arc<Store>, id: KeyspaceId, layout: &Layout) -> Result<()> {
+        // A command cannot commit anything else, and must do the same on every replica.
+        let is_in_command =
+            || Ok::<_, Error>(store.writer()?.machine().check_outside_command().is_err());
+        if !self.is_recorded.load(Ordering::Acquire) && !is_in_command()? {
+            (self.record)(store, id, layout)?;
+            self.is_recorded.store(true, Ordering::Release);
+        }
+        Ok(())
+    }
+}
+
 /// Fails if `K` would misread the keys of the keyspace. Otherwise this records the types, and
-/// returns the layout for a handle. The store must have caught up. `reserve` creates the internal
-/// keyspace if that is missing.
+/// returns the layout for a handle, with what remains to be recorded. The store must have caught
+/// up.
 pub(crate) fn adopt<K: KeyType, V: ValueType>(
     store: &Arc<Store>,
     id: KeyspaceId,
     layout: Layout,
-    reserve: impl Fn() -> Result<()>,
-) -> Result<Layout> {
+) -> Result<(Layout, Option<Unrecorded>)> {
     let value_shape = if is_standard::<V>() { None } else { V::value_shape() };
     let guard = value_shape.filter(|shape| shape.has_fields()).map(|shape| Guard::new::<V>(&shape));
     if guard.is_none() && is_standard::<K>() {
-        return Ok(layout);
+        return Ok((layout, None));
     }
 
     let layout = layout.with_guard(guard);
+    match record::<K>(store, id, &layout) {
+        // A program must be able to open a keyspace on a full disk, to delete from it.
+        Err(Error::DiskFull(_)) => {
+            Ok((layout, Some(Unrecorded { record: record::<K>, is_recorded: false.into() })))
+        }
+        recorded => recorded.map(|()| (layout, None)),
+    }
+}
+
+fn record<K: KeyType>(store: &Arc<Store>, id: KeyspaceId, layout: &Layout) -> Result<()> {
     let key = K::key_shape().unwrap_or_default();
-    let extend = |row: Option<&[u8]>| extended::<K>(store, id, &layout, &key, row);
+    let extend = |row: Option<&[u8]>| extended::<K>(store, id, layout, &key, row);
+    let mut recorded = Ok(());
     if let Some(schema) = extend(read_row(store, id)?.as_deref())?
         && !store.is_read_only()
     {
         // If there is still no row, the pairs need not be sampled again.
         let change =
             |row: Option<&[u8]>| if row.is_some() { extend(row) } else { Ok(Some(schema.clone())) };
-        let recorded = reserve().and_then(|()| update(store, id, change));
-
-        // A program must be able to open a keyspace on a full disk, to delete from it.
-        if !matches!(recorded, Err(Error::DiskFull(_))) {
-            recorded?;
-        }
+        recorded = reserve_internal_keyspace(store).and_then(|()| update(store, id, change));
     }
 
     if layout.guard().is_some() {
         store.losses().note_opening();
     }
-    Ok(layout)
+    recorded
+}
+
+/// A replicated store keeps its own rows in the first keyspace after the default one. A local
+/// store creates that keyspace too, for schemas, and so that it can later become a replicated
+/// store.
+pub(crate) fn reserve_internal_keyspace(store: &Store) -> Result<()> {
+    let is_missing = store.engine()?.keyspace(INTERNAL_KEYSPACE).is_none();
+    if is_missing && store.writer()?.log().is_local() {
+        store.commit(Write::durable(Action::CreateKeyspace(INTERNAL_KEYSPACE.into())))?;
+    }
+    Ok(())
 }
 
 /// Returns the schema in `row` with what the handle's types add to it, unless they add nothing.

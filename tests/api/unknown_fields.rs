@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures_lite::future::block_on;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use strandline::testing::TestDisk;
 use strandline::{AsValue, CommandError, Db, Error, Keyspace, Machine, Transaction};
+use strandline_disk::SimulatedDisk;
 
 use crate::cluster::Cluster;
 use crate::key_shapes::without_schema;
@@ -46,6 +48,25 @@ fn upgraded_in_part() -> (Db, Accounts) {
 fn is_refused<T>(outcome: Result<T, Error>) -> bool {
     matches!(outcome, Err(Error::UnknownField { keyspace, field })
         if keyspace == "accounts" && field == "deposits")
+}
+
+#[test]
+fn a_field_that_was_first_seen_on_a_full_disk_is_recorded_by_the_next_put() {
+    let disk = SimulatedDisk::new(1);
+    let db = TestDisk::new(disk.clone()).open("/db").unwrap();
+    let accounts: Accounts = db.typed_keyspace("accounts").unwrap();
+    accounts.put(2, CHANGED).unwrap();
+
+    disk.set_capacity(Some(disk.used()));
+    disk.advance_clock(std::time::Duration::from_secs(10));
+    assert!(matches!(db.put("key", ""), Err(Error::DiskFull(_))));
+    let upgraded = db.typed_keyspace::<u8, Account>("accounts").unwrap();
+    upgraded.delete(2).unwrap();
+
+    disk.set_capacity(None);
+    disk.advance_clock(std::time::Duration::from_secs(10));
+    upgraded.put(1, STORED).unwrap();
+    assert!(is_refused(accounts.put(1, CHANGED)));
 }
 
 #[test]
