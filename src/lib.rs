@@ -83,6 +83,9 @@
 
 #[cfg(feature = "backup")]
 pub mod backup;
+#[cfg(feature = "typed")]
+#[doc(hidden)]
+pub mod bindings;
 mod bulk;
 mod changes;
 mod db;

@@ -3,13 +3,12 @@
 //! The test runs a *workload* on a simulated disk many times, each time with a fault at another
 //! point. It then runs a *check* on what has survived. Both are Python functions.
 
-use std::time::SystemTime;
-
 use pyo3::exceptions::{PyAssertionError, PyValueError};
 use pyo3::prelude::*;
 use strandline::testing::{self, Fault, Stop, TestDisk};
 
-use crate::{Result, run, seconds};
+use crate::errors::Result;
+use crate::units::{Seconds, timestamp};
 
 /// The simulated disk of one call of a workload or a check.
 #[pyclass(frozen)]
@@ -25,13 +24,12 @@ impl Disk {
 
     /// Returns the time by which keys expire, in seconds since the Unix epoch. It starts at 0.
     fn now(&self) -> f64 {
-        self.0.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64()
+        timestamp(self.0.now())
     }
 
     /// Lets `by` seconds pass. The open stores delete their expired keys, and sync once a second.
-    fn advance_clock(&self, py: Python<'_>, by: f64) -> Result<()> {
-        let by = seconds(by)?;
-        run(py, || self.0.advance_clock(by))
+    fn advance_clock(&self, py: Python<'_>, by: Seconds) -> Result<()> {
+        Ok(py.detach(|| self.0.advance_clock(by.0))?)
     }
 }
 
@@ -63,9 +61,4 @@ fn call(function: &Bound<'_, PyAny>, disk: &TestDisk) -> std::result::Result<(),
         Ok(Some((true, message))) => Err(Stop::Panic(message)),
         Err(error) => Err(Stop::Panic(error.to_string())),
     }
-}
-
-#[pyfunction]
-pub(crate) fn is_in_crash_test() -> bool {
-    testing::is_running()
 }

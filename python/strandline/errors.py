@@ -22,7 +22,7 @@ class ClosedError(Error, ValueError):
 
 
 class ForkedError(Error):
-    """The store was opened by the parent process."""
+    """The store was opened by the parent process, so this one can at most read it."""
 
 
 class ReadOnlyError(Error):
@@ -61,8 +61,32 @@ class NotErasedError(Error):
     """`erase_deleted` had to leave a file that may hold a deleted value. The message names its holder."""
 
 
+class CompactionCancelledError(Error):
+    """`compact_range` or `erase_deleted` was cancelled. Call it again to finish its work."""
+
+
 class BackupError(Error):
-    """A backup or a restore has failed."""
+    """A backup or a restore has failed because of its target or its arguments.
+
+    If another class describes the cause, such as `ValueError` or `DiskFullError`, the exception has that one too. A
+    fault of the store itself, such as `CorruptionError`, is not a `BackupError`.
+    """
+
+
+class _BackupValueError(BackupError, ValueError):
+    pass
+
+
+class _BackupUnavailableError(BackupError, UnavailableError):
+    pass
+
+
+class _BackupDiskFullError(BackupError, DiskFullError):
+    pass
+
+
+class _BackupIncompatibleError(BackupError, IncompatibleError):
+    pass
 
 
 class StorageError(Error):

@@ -270,6 +270,13 @@ impl Transaction {
         new
     }
 
+    /// Returns a handle for reads of this transaction, which leaves this one free for writes while
+    /// they wait. It must not be written or committed. It is for the Python package.
+    #[doc(hidden)]
+    pub fn reader(&self) -> Result<Self> {
+        Ok(Self::joining(self.store(), self.share_reads()?))
+    }
+
     /// Starts a transaction that also reads the writes that are logged but not visible yet.
     pub(super) fn speculative(store: &Arc<Store>) -> Self {
         let mut new = Self::of(store, store.writer().and_then(|writer| writer.begin_speculative()));
@@ -710,7 +717,7 @@ impl Transaction {
 
     /// Looks `key` up in the overlay. Returns `None` if it was not written, and `Some(None)` if it
     /// was deleted. Records the read, unless it can only have found the transaction's own write.
-    fn written(
+    pub(super) fn written(
         &self,
         open: &OpenSnapshot,
         keyspace: KeyspaceId,

@@ -6,9 +6,10 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::SystemTime;
 
-use strandline_engine::{self as engine, KeyspaceId, Wanted};
+use strandline_engine::{self as engine, KeyspaceId, PointRead, Wanted};
 
 use super::closure;
 use super::scan::Scan;
@@ -214,6 +215,42 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         let mut rows = [None];
         let time = view.rows_async(&keys, Wanted::Value, &mut rows).await?;
         view.decode(view.live(view.id()?, &keys[0], rows[0].take(), time)?)
+    }
+
+    /// Like [`get`](Readable::get), but gives up if it would have to wait for the disk or the
+    /// network. Unless it `needs_value`, an existing key may have an empty one. The Python package
+    /// keeps the interpreter's lock for such a read.
+    #[doc(hidden)]
+    pub fn get_in_memory(self, key: &[u8], needs_value: bool) -> Result<Poll<Option<Value>>> {
+        let joined = self.join();
+        let view = self.within(&joined);
+        let keyspace = view.id()?;
+        let layout = view.keyspace.layout();
+        let key = &*layout.row_key(key.into());
+        let wanted = if needs_value || layout.expires() { Wanted::Value } else { Wanted::Presence };
+
+        let store = view.keyspace.store();
+        let read = |state: &engine::View| {
+            store.check_keyspace_in(state, keyspace)?;
+            match (PointRead { view: state, keyspace, key, wanted }).run_without_waiting() {
+                Err(engine::Error::NotInMemory(_)) => Ok(Poll::Pending),
+                row => row.map(Poll::Ready).map_err(crate::Error::from),
+            }
+        };
+        let writer = store.writer()?;
+        let row = match view.source {
+            Source::Latest if writer.log().is_replicated() => Poll::Pending,
+            Source::Latest => read(&writer.engine().view())?,
+            Source::Snapshot(snapshot) => read(snapshot.engine_view()?)?,
+            Source::Transaction(tx) => match tx.written(tx.open()?, keyspace, key) {
+                Some(row) => Poll::Ready(row),
+                None => read(tx.engine_view()?)?,
+            },
+        };
+
+        let Poll::Ready(row) = row else { return Ok(Poll::Pending) };
+        view.check_binding()?;
+        Ok(Poll::Ready(view.live(keyspace, key, row, view.time())?.map(|(_, value)| value)))
     }
 
     /// Like [`multi_get`](Readable::multi_get), but does not block. See

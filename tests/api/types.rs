@@ -626,3 +626,18 @@ fn a_reader_does_not_go_back_to_an_older_copy_of_its_store() {
     assert!(matches!(reader.catch_up(), Err(Error::Incompatible(_))));
     assert_eq!(reader.get("key").unwrap().unwrap(), "new");
 }
+
+/// The names are those that `python/strandline/_types.py` gives to Python's types.
+#[test]
+fn a_keyspace_of_python_has_the_types_of_its_rust_counterpart() {
+    fn is_shared<K: KeyType, V: ValueType>(names: [&str; 2]) -> bool {
+        let db = Db::temporary().unwrap();
+        strandline::bindings::keyspace_of_types(&db, "shared", names, false, true).unwrap();
+        db.typed_keyspace::<K, V>("shared").is_ok()
+    }
+
+    assert!(is_shared::<strandline::Bytes, strandline::Bytes>(["Bytes", "Bytes"]));
+    assert!(is_shared::<String, f64>(["String", "f64"]));
+    assert!(is_shared::<((i64,), Vec<u8>, bool), i64>(["((i64,), Vec<u8>, bool)", "i64"]));
+    assert!(!is_shared::<u64, String>(["i64", "String"]));
+}

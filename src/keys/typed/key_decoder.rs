@@ -15,8 +15,12 @@ use super::key_encoder::{END, ESCAPE, FIRST_TAG};
 type Result<T> = std::result::Result<T, Error>;
 
 pub(super) fn decode<K: DeserializeOwned>(bytes: &[u8]) -> Result<K> {
+    decode_with(std::marker::PhantomData, bytes)
+}
+
+pub(crate) fn decode_with<'de, S: DeserializeSeed<'de>>(seed: S, bytes: &[u8]) -> Result<S::Value> {
     let mut decoder = Decoder { rest: bytes, is_at_element: false };
-    let key = K::deserialize(&mut decoder)?;
+    let key = seed.deserialize(&mut decoder)?;
     if decoder.rest.is_empty() { Ok(key) } else { Err(Error::custom("the key is too long")) }
 }
 

@@ -14,7 +14,7 @@
 //! This module also lists the arguments that may stand for a type, such as `&str` for `String`.
 
 mod fields;
-mod key_decoder;
+pub(crate) mod key_decoder;
 mod key_encoder;
 mod order;
 mod packing;
@@ -215,7 +215,7 @@ fn encode_key<K: DeserializeOwned>(
     )))
 }
 
-fn wrong_type(keyspace: &str, reason: impl Display) -> Error {
+pub(crate) fn wrong_type(keyspace: &str, reason: impl Display) -> Error {
     Error::WrongType { keyspace: keyspace.into(), reason: reason.to_string() }
 }
 

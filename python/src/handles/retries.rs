@@ -1,0 +1,206 @@
+//! Runs the function of a transaction until it commits.
+//!
+//! `Db::transact` keeps a transaction from starving, but it blocks, and calls the function on its
+//! own thread. Most transactions have no conflict, so the first attempt is made without it, with
+//! the GIL and on futures. After a conflict there are two ways to use it:
+//!
+//! - A thread with a local store calls it without the GIL, and takes that back for each attempt. If
+//!   the store syncs, it starts in this way, because the commit has to wait anyway.
+//! - An `asyncio` task must not block, and a thread with a replicated store must notice Ctrl-C.
+//!   Another thread calls it for them, and lends them the transaction of each attempt.
+
+use std::sync::Arc;
+
+use async_channel::{Receiver, Sender};
+use pyo3::exceptions::PyException;
+use pyo3::prelude::*;
+use strandline::{Db, Error, Transaction};
+
+use super::access::Access;
+use super::blocks;
+use super::handle::Handle;
+use super::unit::{Loan, Writes, commits_by_future};
+use crate::errors::{Failure, Result};
+use crate::waiting::{Call, wait};
+
+/// Calls `body` with a transaction and commits it. After a conflict, it calls `body` again.
+pub(super) fn transact<T: Send>(
+    py: Python<'_>,
+    access: &Access,
+    body: impl Fn(Python<'_>, Access) -> Result<T> + Sync,
+) -> Result<T> {
+    // Within a transaction of any store, this one could wait for a key lock of its own thread.
+    if blocks::running_body().is_some() {
+        return Err(Error::NestedTransaction.into());
+    }
+    access.check_writable(py)?;
+
+    let store = access.store();
+    if commits_by_future(store, store.origin.syncs, 0) {
+        let tx = wait(py, access.transaction(py, None)?)?;
+        let (ending, output) = blocks::run_body(tx.unit()?, || body(py, tx.clone()));
+        let output = output?;
+        match ending.commit(py) {
+            Err(Failure::Store(Error::Conflict)) => {}
+            committed => return committed.map(|()| output),
+        }
+    }
+    if store.origin.is_replica { borrowing(py, access, body) } else { in_place(py, access, body) }
+}
+
+/// Returns whether the program wants to stop. The library would discard that error after a
+/// conflict, and call the function again.
+fn is_exit<T>(py: Python<'_>, output: &Result<T>) -> bool {
+    matches!(output, Err(Failure::Python(error)) if !error.is_instance_of::<PyException>(py))
+}
+
+/// Takes the transaction out of the closure of `Db::transact`, because a Python object cannot
+/// borrow it. The one that takes its place refuses all calls, since it is nested.
+fn take(db: &Db, tx: &mut Transaction) -> Transaction {
+    std::mem::replace(tx, db.transaction())
+}
+
+#[allow(unsafe_code)]
+fn in_place<T: Send>(
+    py: Python<'_>,
+    access: &Access,
+    body: impl Fn(Python<'_>, Access) -> Result<T> + Sync,
+) -> Result<T> {
+    let db = access.store().db()?;
+
+    // PyO3 refuses the GIL to all threads once the interpreter exits, but destructors still run.
+    // SAFETY: this function can be called at any time.
+    let is_exiting = unsafe { pyo3::ffi::Py_IsInitialized() } == 0;
+
+    let mut exit = None;
+    let attempt = |tx: &mut Transaction| {
+        if exit.is_some() {
+            return Err(Error::Closed.into());
+        }
+        let with_gil = |py: Python<'_>| {
+            let own = access.with_writes(Writes::Transaction(Box::new(take(&db, tx))), true);
+            let (ending, output) = blocks::run_body(own.unit()?, || body(py, own.clone()));
+            let Writes::Transaction(returned) = ending.writes else { unreachable!("it was lent") };
+            *tx = *returned;
+
+            if is_exit(py, &output) {
+                exit = output.err();
+                return Err(Error::Closed.into());
+            }
+            output
+        };
+
+        if is_exiting {
+            // SAFETY: this is the thread that ends the interpreter, and it has only released the
+            // GIL for this call.
+            return unsafe { Python::attach_unchecked(with_gil) };
+        }
+        Python::try_attach(with_gil).unwrap_or_else(|| Err(Error::Closed.into()))
+    };
+
+    let output = py.detach(|| db.transact(attempt));
+    exit.map_or(output, Err)
+}
+
+fn borrowing<T>(
+    py: Python<'_>,
+    access: &Access,
+    body: impl Fn(Python<'_>, Access) -> Result<T>,
+) -> Result<T> {
+    let retries = wait(py, Retries::start(access)?)?;
+    let mut last = Err(Error::Conflict.into());
+    while let Some(tx) = wait(py, retries.next_attempt())? {
+        let (ending, output) = blocks::run_body(tx.unit()?, || body(py, tx.clone()));
+        if is_exit(py, &output) {
+            return output;
+        }
+        if output.is_ok() {
+            ending.commit(py)?;
+        }
+        last = output;
+    }
+    last
+}
+
+enum Step {
+    Attempt(Loan),
+    /// The outcome of the last attempt stands, unless this is an error.
+    End(strandline::Result<()>),
+}
+
+/// The attempts of a `Db::transact` that runs on another thread.
+#[pyclass(frozen)]
+pub(crate) struct Retries {
+    access: Access,
+    steps: Receiver<Step>,
+}
+
+/// Runs `Db::transact`, and sends each of its transactions away.
+fn lend(db: &Db, steps: &Sender<Step>) {
+    // The error is `None` if the borrower's function has raised, or the borrower is gone.
+    let outcome = db.transact(|tx| {
+        let (loan, returned) = Loan::new(take(db, tx));
+        drop(steps.try_send(Step::Attempt(loan)));
+        let (lent, commits) = returned.recv_blocking().expect("a loan always returns");
+        *tx = *lent;
+        if commits { Ok(()) } else { Err(None) }
+    });
+    let _ = steps
+        .try_send(Step::End(outcome.or_else(|error: Option<Error>| error.map_or(Ok(()), Err))));
+}
+
+impl Retries {
+    pub(super) fn start(
+        access: &Access,
+    ) -> Result<impl Future<Output = Result<Self>> + Send + use<>> {
+        let db = access.store().db()?;
+        let threads = Arc::clone(&access.store().retry_threads);
+        let access = access.clone();
+        Ok(async move {
+            let permit = threads.acquire_arc().await;
+
+            // Only one loan is out at a time, and the end comes after it has returned.
+            let (sender, steps) = async_channel::bounded(1);
+            let thread = std::thread::Builder::new().name("strandline-retry".into());
+            let run = move || {
+                lend(&db, &sender);
+                drop(permit);
+            };
+            thread.spawn(run).map_err(PyErr::from)?;
+            Ok(Self { access, steps })
+        })
+    }
+
+    /// Returns the transaction of the next attempt, or `None` if the outcome of the last one
+    /// stands.
+    fn next_attempt(&self) -> impl Future<Output = Result<Option<Access>>> + Send + use<> {
+        let steps = self.steps.clone();
+        let access = self.access.clone();
+        async move {
+            match steps.recv().await.map_err(|_| Error::Unknown)? {
+                Step::Attempt(loan) => Ok(Some(access.with_writes(Writes::Lent(loan), true))),
+                Step::End(outcome) => Ok(outcome.map(|()| None)?),
+            }
+        }
+    }
+}
+
+#[pymethods]
+impl Retries {
+    fn next(&self) -> Call {
+        let attempt = self.next_attempt();
+        Call::new(async { Ok(attempt.await?.map(Handle)) })
+    }
+
+    /// Stops the retries. A loan that is still in the channel returns, so that the thread ends.
+    fn close(&self) {
+        self.steps.close();
+        drop(self.steps.try_recv());
+    }
+}
+
+impl Drop for Retries {
+    fn drop(&mut self) {
+        self.close();
+    }
+}

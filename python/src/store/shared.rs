@@ -1,0 +1,263 @@
+//! The state that all handles of a store share.
+//!
+//! A store's files stay open until its last handle is dropped, and Windows cannot rename or remove
+//! their directory until then. In Python, `db` is still alive after `with open(..) as db`, so
+//! closing takes the library's handles back.
+//!
+//! A child of `fork` cannot use those handles, because the store's threads do not exist there. Its
+//! first read opens the directory again, read-only. If the parent is the writer, each read first
+//! catches up, so that the handle still shows every acknowledged write.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+
+use async_lock::Semaphore;
+use pyo3::prelude::*;
+use strandline::{Db, Error, Keyspace, Options, bindings, replicated};
+use strandline_disk::platform::fork;
+use strandline_disk::sync::lock;
+
+use crate::codec::Codec;
+use crate::errors::{Failure, Result};
+use crate::waiting::in_thread;
+
+/// The most transactions of a store that are retried on threads of their own at once.
+const RETRY_THREADS_MAX: usize = 32;
+
+/// The way in which a store was opened.
+#[derive(Clone)]
+pub(crate) struct Origin {
+    /// The directory, without symbolic links. A temporary store has none.
+    pub path: Option<PathBuf>,
+    /// They lack the schedule of backups, which only the first opening starts.
+    pub options: Options,
+    pub syncs: bool,
+    pub is_read_only: bool,
+    pub is_stale: bool,
+    pub is_replica: bool,
+    /// Whether the store is under a crash test.
+    pub is_simulated: bool,
+}
+
+/// A handle of the library, and the value of [`fork::count`] in the process that can use it.
+struct Opened<T> {
+    handle: Arc<T>,
+    forks: u64,
+}
+
+/// Holds a handle of the library until its store is closed.
+struct Slot<T>(Mutex<Option<Opened<T>>>);
+
+impl<T> Slot<T> {
+    fn new(handle: T) -> Self {
+        Self(Mutex::new(Some(Opened { handle: Arc::new(handle), forks: fork::count() })))
+    }
+
+    /// Returns the handle, after replacing one of the parent process by what `reopen` makes of it.
+    #[inline]
+    fn get(&self, reopen: impl FnOnce(&T) -> Result<T>) -> Result<Arc<T>> {
+        let slot = lock(&self.0);
+        let opened = slot.as_ref().ok_or(Error::Closed)?;
+        let handle = Arc::clone(&opened.handle);
+        if opened.forks == fork::count() {
+            return Ok(handle);
+        }
+        drop(slot);
+        self.replace(reopen(&handle)?)
+    }
+
+    /// Another thread may have reopened or closed the store meanwhile.
+    #[cold]
+    fn replace(&self, handle: T) -> Result<Arc<T>> {
+        let mut slot = lock(&self.0);
+        let opened = slot.as_mut().ok_or(Error::Closed)?;
+        if opened.forks != fork::count() {
+            *opened = Opened { handle: Arc::new(handle), forks: fork::count() };
+        }
+        Ok(Arc::clone(&opened.handle))
+    }
+
+    fn take(&self) -> Option<Arc<T>> {
+        lock(&self.0).take().map(|opened| opened.handle)
+    }
+}
+
+pub(crate) struct Shared {
+    pub origin: Origin,
+    db: Slot<Db>,
+    node: Mutex<Option<replicated::Node>>,
+    /// The other stores of the node, which are closed with it. `None` if this is one of those.
+    siblings: Option<Mutex<Vec<Weak<Shared>>>>,
+    spaces: Mutex<Vec<Weak<Space>>>,
+    /// The value of [`fork::count`] when the store was opened.
+    forks: u64,
+    /// Tells a child of `fork` whether the directory still holds this store.
+    timeline: Option<u64>,
+    /// The blocks and functions of transactions that are running, on any thread.
+    pub open_blocks: AtomicUsize,
+    pub retry_threads: Arc<Semaphore>,
+}
+
+impl Shared {
+    pub(super) fn new(origin: Origin, db: Db, node: Option<replicated::Node>) -> Result<Self> {
+        let is_on_disk = origin.path.is_some() && !origin.is_simulated;
+        let timeline = (is_on_disk && !origin.is_replica).then(|| db.timeline()).transpose()?;
+        Ok(Self {
+            origin,
+            db: Slot::new(db),
+            node: node.into(),
+            siblings: Some(Mutex::default()),
+            spaces: Mutex::default(),
+            forks: fork::count(),
+            timeline,
+            open_blocks: AtomicUsize::new(0),
+            retry_threads: Arc::new(Semaphore::new(RETRY_THREADS_MAX)),
+        })
+    }
+
+    /// Opens another store of the same node.
+    pub(super) fn sibling(&self, py: Python<'_>, name: String) -> Result<Arc<Self>> {
+        let Some(siblings) = &self.siblings else {
+            return Err(Failure::invalid("call this on the store that `open` has returned"));
+        };
+        let node = self.node()?;
+        let origin = self.origin.clone();
+        let sibling = in_thread(py, move || {
+            let db = node.store(&name, &origin.options)?;
+            Ok(Arc::new(Self { siblings: None, ..Self::new(origin, db, Some(node))? }))
+        })?;
+        remember(&mut lock(siblings), &sibling);
+        Ok(sibling)
+    }
+
+    #[inline]
+    pub(crate) fn is_inherited(&self) -> bool {
+        self.forks != fork::count()
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        lock(&self.db.0).is_some()
+    }
+
+    /// Fails in a child of `fork`.
+    #[inline]
+    pub(crate) fn check_own(&self) -> Result<()> {
+        if self.is_inherited() { Err(Error::Forked.into()) } else { Ok(()) }
+    }
+
+    /// Returns the store for a call that a child of `fork` cannot make.
+    pub(crate) fn db(&self) -> Result<Arc<Db>> {
+        self.check_own()?;
+        self.db.get(|_| Err(Error::Forked.into()))
+    }
+
+    /// Returns the store for a read of its latest state.
+    pub(crate) fn reader(&self, py: Python<'_>) -> Result<Arc<Db>> {
+        let db = self.db.get(|_| self.reopen(py))?;
+        if self.is_inherited() && !self.origin.is_read_only {
+            py.detach(|| db.catch_up())?;
+        }
+        Ok(db)
+    }
+
+    fn reopen(&self, py: Python<'_>) -> Result<Db> {
+        let (Some(path), Some(timeline)) = (&self.origin.path, self.timeline) else {
+            return Err(Error::Forked.into());
+        };
+        let db = py.detach(|| self.origin.options.clone().read_only(true).open(path))?;
+        if db.timeline()? != timeline {
+            let reason = format!("{} now holds another store; open it again", path.display());
+            return Err(Failure::Named("IncompatibleError", reason));
+        }
+        Ok(db)
+    }
+
+    pub(crate) fn node(&self) -> Result<replicated::Node> {
+        self.db()?;
+        lock(&self.node).clone().ok_or_else(|| Failure::invalid("the store is not replicated"))
+    }
+
+    /// Runs a call that has no future, and that takes long only if it waits for other nodes.
+    pub(crate) fn call<T: Send + 'static>(
+        &self,
+        py: Python<'_>,
+        work: impl FnOnce() -> strandline::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        if self.origin.is_replica { in_thread(py, || Ok(work()?)) } else { Ok(py.detach(work)?) }
+    }
+
+    /// A child of `fork` closes only its own handles.
+    pub(super) fn close(&self, py: Python<'_>) -> Result<()> {
+        let siblings = self.siblings.as_ref().map(|all| std::mem::take(&mut *lock(all)));
+        let mut closed = Ok(());
+        for sibling in siblings.iter().flatten().filter_map(Weak::upgrade) {
+            closed = closed.and(sibling.close(py));
+        }
+
+        let Some(db) = self.db.take() else { return closed };
+        let node = lock(&self.node).take();
+        let owned_node = node.filter(|_| siblings.is_some());
+        let spaces = std::mem::take(&mut *lock(&self.spaces));
+        let keyspaces: Vec<_> =
+            spaces.iter().filter_map(|all| all.upgrade()?.slot.take()).collect();
+
+        let close = move || {
+            drop(keyspaces);
+            match owned_node.map_or_else(|| Db::clone(&db).close(), replicated::Node::close) {
+                Err(Error::Forked) => Ok(()),
+                closed => closed,
+            }
+        };
+        closed.and(self.call(py, close))
+    }
+
+    pub(crate) fn note_block(&self, has_begun: bool) {
+        if has_begun {
+            self.open_blocks.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.open_blocks.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Adds to a list. It forgets the dropped items only when it is full, so most calls scan nothing.
+pub(super) fn remember<T>(all: &mut Vec<Weak<T>>, item: &Arc<T>) {
+    if all.len() == all.capacity() {
+        all.retain(|earlier| earlier.strong_count() > 0);
+    }
+    all.push(Arc::downgrade(item));
+}
+
+/// A keyspace with its conversions.
+pub(crate) struct Space {
+    pub store: Arc<Shared>,
+    pub codec: Codec,
+    slot: Slot<Keyspace>,
+}
+
+impl Space {
+    pub(crate) fn new(store: &Arc<Shared>, keyspace: Keyspace, codec: Codec) -> Result<Arc<Self>> {
+        if !store.is_open() {
+            return Err(Error::Closed.into());
+        }
+        let space = Arc::new(Self { store: Arc::clone(store), codec, slot: Slot::new(keyspace) });
+        remember(&mut lock(&store.spaces), &space);
+        Ok(space)
+    }
+
+    /// Returns the keyspace in this process, without catching up.
+    #[inline]
+    pub(crate) fn keyspace(&self, py: Python<'_>) -> Result<Arc<Keyspace>> {
+        self.slot.get(|inherited| Ok(bindings::same_keyspace(&*self.store.reader(py)?, inherited)?))
+    }
+
+    /// Returns the keyspace for a read of its latest state.
+    #[inline]
+    pub(crate) fn reader(&self, py: Python<'_>) -> Result<Arc<Keyspace>> {
+        if self.store.is_inherited() && !self.store.origin.is_read_only {
+            self.store.reader(py)?;
+        }
+        self.keyspace(py)
+    }
+}

@@ -1,0 +1,148 @@
+//! Blocks the caller without holding up other threads, and without making Ctrl-C wait.
+//!
+//! A future is polled with the GIL, which is released only if it is pending. Python runs its signal
+//! handlers only when native code returns or asks it to, so the thread sleeps in short intervals.
+//! A long call that has no future runs on another thread, whose result is a future.
+
+use std::cell::Cell;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::{self, Thread};
+use std::time::{Duration, Instant};
+
+use pyo3::prelude::*;
+use strandline::Error;
+
+use crate::errors::Result;
+
+/// How often a waiting thread lets Python handle its signals.
+const SIGNAL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How long a future that keeps working may hold the GIL. It is Python's own default.
+const SWITCH_INTERVAL: Duration = Duration::from_millis(5);
+
+/// For how many signal intervals an interrupted call waits for its cancelled work to end.
+const CANCEL_INTERVALS_MAX: usize = 40;
+
+struct Signal {
+    thread: Thread,
+    is_raised: AtomicBool,
+}
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        self.is_raised.store(true, Ordering::Release);
+        self.thread.unpark();
+    }
+}
+
+/// Lets one thread sleep until a future wakes it.
+struct Parker {
+    signal: Arc<Signal>,
+    waker: Waker,
+    last_release: Cell<Instant>,
+}
+
+impl Parker {
+    fn new() -> Self {
+        let signal = Arc::new(Signal { thread: thread::current(), is_raised: false.into() });
+        Self { waker: Arc::clone(&signal).into(), signal, last_release: Instant::now().into() }
+    }
+
+    fn with<T>(mut work: impl FnMut(&Parker) -> T) -> T {
+        thread_local! {
+            static PARKER: Parker = Parker::new();
+        }
+        PARKER.try_with(&mut work).unwrap_or_else(|_| work(&Parker::new()))
+    }
+
+    /// Returns once a pending future should be polled again, or after `limit`.
+    #[cold]
+    fn pause(&self, py: Python<'_>, limit: Duration) -> PyResult<()> {
+        // A long scan wakes itself, to let others run.
+        let is_woken = self.signal.is_raised.swap(false, Ordering::Acquire);
+        if is_woken && self.last_release.get().elapsed() < SWITCH_INTERVAL {
+            return Ok(());
+        }
+
+        py.detach(|| thread::park_timeout(if is_woken { Duration::ZERO } else { limit }));
+        self.signal.is_raised.swap(false, Ordering::Acquire);
+        self.last_release.set(Instant::now());
+        py.check_signals()
+    }
+}
+
+/// Returns the result of `future`. If a signal handler raises an exception, the future is dropped.
+pub(crate) fn wait<T>(py: Python<'_>, future: impl Future<Output = Result<T>>) -> Result<T> {
+    let mut future = pin!(future);
+    Parker::with(|parker| {
+        loop {
+            match future.as_mut().poll(&mut Context::from_waker(&parker.waker)) {
+                Poll::Ready(output) => return output,
+                Poll::Pending => parker.pause(py, SIGNAL_INTERVAL)?,
+            }
+        }
+    })
+}
+
+/// Like [`wait`], for a future whose polls can block. Returns `None` after `timeout`.
+pub(crate) fn wait_without_gil<T: Send>(
+    py: Python<'_>,
+    timeout: Duration,
+    future: impl Future<Output = Result<T>> + Send,
+) -> Result<Option<T>> {
+    let began = Instant::now();
+    let mut future: Pin<&mut (dyn Future<Output = _> + Send)> = pin!(future);
+    Parker::with(|parker| {
+        loop {
+            let waker = &parker.waker;
+            let polled = py.detach(|| future.as_mut().poll(&mut Context::from_waker(waker)));
+            match (polled, timeout.checked_sub(began.elapsed())) {
+                (Poll::Ready(output), _) => return output.map(Some),
+                (Poll::Pending, None) => return Ok(None),
+                (Poll::Pending, Some(left)) => parker.pause(py, left.min(SIGNAL_INTERVAL))?,
+            }
+        }
+    })
+}
+
+/// Runs `work` on a new thread, which finishes it even if the call is interrupted.
+pub(crate) fn in_thread<T: Send + 'static>(
+    py: Python<'_>,
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    in_thread_or_cancel(py, work, || false)
+}
+
+/// Like [`in_thread`], but after an interruption it calls `cancel`, which returns whether the work
+/// will end soon. That is repeated for a while, because the work may not have begun yet.
+pub(crate) fn in_thread_or_cancel<T: Send + 'static>(
+    py: Python<'_>,
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+    cancel: impl Fn() -> bool + Sync,
+) -> Result<T> {
+    // The simulated disk of a crash test does not reach a new thread on every system.
+    if strandline::testing::is_running() {
+        return py.detach(work);
+    }
+
+    let (reply, outcome) = async_channel::bounded(1);
+    let thread = thread::Builder::new().name("strandline-call".into());
+    let thread = thread.spawn(move || drop(reply.try_send(work()))).map_err(PyErr::from)?;
+
+    let received = wait(py, async { Ok(outcome.recv().await) }).inspect_err(|_| {
+        py.detach(|| {
+            for _ in 0..CANCEL_INTERVALS_MAX {
+                if thread.is_finished() || !cancel() {
+                    break;
+                }
+                thread::sleep(SIGNAL_INTERVAL);
+            }
+        });
+    });
+
+    // Without a reply the thread has panicked, so the work may or may not have taken effect.
+    received?.unwrap_or_else(|_| Err(Error::Unknown.into()))
+}

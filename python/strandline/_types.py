@@ -1,0 +1,120 @@
+"""The types of a keyspace's keys and values, and the names under which it records them.
+
+The names are those of Rust's types, so programs in both languages can share a keyspace.
+"""
+
+from __future__ import annotations
+
+import json
+import pickle
+from collections.abc import Callable
+from dataclasses import dataclass
+from os import PathLike
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, get_args, get_origin
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    # A plain `Keyspace` holds bytes. Python itself has these defaults only from 3.13 on.
+    K = TypeVar("K", default=bytes)
+    V = TypeVar("V", default=bytes)
+    T = TypeVar("T", default=Any)
+else:
+    from typing import TypeVar
+
+    K = TypeVar("K")
+    V = TypeVar("V")
+    T = TypeVar("T")
+
+Path: TypeAlias = str | PathLike[str]
+
+
+@dataclass(frozen=True)
+class Codec(Generic[T]):
+    """Stores values through your own pair of functions.
+
+    A keyspace records `name`, and refuses a codec with another one. It must not contain NUL, `+` or `@`.
+    """
+
+    name: str
+    encode: Callable[[T], bytes]
+    decode: Callable[[bytes], T]
+
+
+@dataclass(frozen=True)
+class RustType(Generic[T]):
+    """The type of the keys or values of a keyspace that a Rust program uses too, without its modules.
+
+    A key type consists of `String`, `Vec<u8>`, `bool`, `f64`, integers of up to 64 bits, and tuples of them. A value of
+    any type is MessagePack, in which a struct is a `dict`. Its fields are not checked.
+    """
+
+    name: str
+
+
+_json_encoder = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+
+
+def _encode_json(value: object) -> bytes:
+    return _json_encoder.encode(value).encode()
+
+
+def _decode_json(stored: bytes) -> Any:
+    return json.loads(stored.decode())
+
+
+def _encode_pickle(value: object) -> bytes:
+    # Every supported version of Python reads this protocol.
+    return pickle.dumps(value, 5)
+
+
+JSON: Codec[Any] = Codec("Json", _encode_json, _decode_json)
+"""Values as the module `json` converts them: a tuple returns as a list, and the keys of a `dict` as strings."""
+
+MSGPACK: RustType[Any] = RustType("MessagePack")
+"""Values that consist of `None`, `bool`, `int`, `float`, `str`, `bytes`, `list` and `dict`."""
+
+PICKLE: Codec[Any] = Codec("Pickle", _encode_pickle, pickle.loads)
+"""Any value that can be pickled. Reading one can run code, so use it only for a store that you trust."""
+
+_SCALARS: dict[object, str] = {str: "String", int: "i64", float: "f64", bool: "bool"}
+
+NativeTypes: TypeAlias = tuple[str, str, tuple[Callable[[Any], bytes], Callable[[bytes], Any]] | None]
+
+
+def _name_of_part(part: object) -> str:
+    if get_origin(part) is tuple and (fields := get_args(part)):
+        names = [_name_of_part(field) for field in fields]
+        return f"({', '.join(names)}{',' if len(names) == 1 else ''})"
+    if part is bytes:
+        return "Vec<u8>"
+    if isinstance(part, type) and part in _SCALARS:
+        return _SCALARS[part]
+    raise TypeError(
+        f"keys cannot consist of {part!r}; pass bytes, str, int, float, bool, or a type such as tuple[str, int]"
+    )
+
+
+def _name_of_keys(keys: object) -> str:
+    if keys is None or keys is bytes:
+        return "Bytes"
+    return keys.name if isinstance(keys, RustType) else _name_of_part(keys)
+
+
+def _name_of_values(values: object) -> str:
+    if values is None or values is bytes:
+        return "Bytes"
+    if isinstance(values, (Codec, RustType)):
+        return values.name
+    if isinstance(values, type) and values in _SCALARS:
+        return _SCALARS[values]
+    raise TypeError(
+        f"values cannot be {values!r}; pass bytes, str, int, float, bool, strandline.JSON, strandline.MSGPACK, "
+        "strandline.PICKLE or a strandline.Codec"
+    )
+
+
+def native_types(keys: object, values: object) -> NativeTypes:
+    """Returns the names of both types, and the functions of a codec."""
+    functions = (values.encode, values.decode) if isinstance(values, Codec) else None
+    return _name_of_keys(keys), _name_of_values(values), functions
