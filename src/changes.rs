@@ -19,10 +19,10 @@ use strandline_engine as engine;
 use strandline_engine::{
     Entry, EntryKind, Index, Join, KeyspaceCommand, KeyspaceId, OpKind, Renaming,
 };
-use strandline_wal::Lsn;
 
 use crate::keys::layout::Layout;
 use crate::store::cleaning::feeds::Bookmark;
+use crate::store::gap::Gap;
 use crate::store::write::waiting::block_on;
 use crate::store::write::{is_internal, lock};
 use crate::store::{Store, gap};
@@ -35,7 +35,7 @@ const READ_AHEAD_LEN: usize = 1 << 20;
 /// has made commits of its own. In a replicated store they are the same on every node.
 ///
 /// A checkpoint and a restored backup skip billions of numbers before their first commit, so that
-/// they use none of the original's again.
+/// they use none of the original's again. So does a store that a forced recovery has rebuilt.
 ///
 /// The position of a durable commit is permanent within a [timeline](crate::Db::timeline). If a
 /// crash loses commits at [`Durability::Memory`](crate::Durability::Memory), their positions are
@@ -63,6 +63,89 @@ pub struct Commit<K = Vec<u8>, V = Value> {
     pub position: Position,
     /// The changes, in the order in which they were made.
     pub changes: Vec<Change<K, V>>,
+    /// Whether the store has made this commit to remove expired keys. All its changes are then such
+    /// [deletions](Change::Delete). No other commit has any.
+    pub is_expiry: bool,
+    /// The keyspaces whose keys it changes, with the names that they had then.
+    keyspaces: Vec<(KeyspaceId, String)>,
+}
+
+impl<K, V> Commit<K, V> {
+    /// Returns a commit without changes, whose position the feed sets last.
+    fn empty() -> Self {
+        Self {
+            position: Position::START,
+            changes: Vec::new(),
+            is_expiry: false,
+            keyspaces: Vec::new(),
+        }
+    }
+}
+
+impl Commit {
+    /// Returns this commit's changes to the keys of `keyspace`, in its types. One feed of
+    /// [`Db::changes`](crate::Db::changes) can thus follow several typed keyspaces, whose changes
+    /// stay together if they were committed together.
+    ///
+    /// The handle must be of the same store. It selects its own keyspace, whatever that was called at
+    /// the time. Creating, dropping and renaming a keyspace are left out.
+    ///
+    /// ```
+    /// use strandline::Change;
+    ///
+    /// # let db = strandline::Db::temporary()?;
+    /// let orders = db.typed_keyspace::<u64, String>("orders")?;
+    /// let stock = db.typed_keyspace::<String, u32>("stock")?;
+    /// let mut feed = db.changes(db.position())?;
+    /// db.transact(|tx| {
+    ///     tx.put(&orders, 17, "rope".to_owned())?;
+    ///     tx.put(&stock, "rope", 4)
+    /// })?;
+    ///
+    /// let commit = feed.try_next()?.unwrap();
+    /// assert!(matches!(commit.changes_in(&orders)?[..], [Change::Put { key: 17, .. }]));
+    /// assert!(matches!(commit.changes_in(&stock)?[..], [Change::Put { value: 4, .. }]));
+    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::WrongType`] if a key or a value cannot be decoded.
+    pub fn changes_in<K: KeyType, V: ValueType>(
+        &self,
+        keyspace: &Keyspace<K, V>,
+    ) -> Result<Vec<Change<K::Owned, V::Owned>>> {
+        let store = keyspace.store();
+        let id = keyspace.id_in(store)?;
+        let Some((_, name)) = self.keyspaces.iter().find(|(known, _)| *known == id) else {
+            return Ok(Vec::new());
+        };
+
+        let is_own = |change: &&Change| {
+            matches!(change, Change::Put { keyspace, .. }
+                | Change::Delete { keyspace, .. }
+                | Change::DeleteRange { keyspace, .. }
+                | Change::Ingest { keyspace, .. } if keyspace == name)
+        };
+        let decode = |change: &Change| {
+            Ok(match change.clone() {
+                Change::Put { keyspace, key, value, expires_at } => {
+                    let key = K::decode_key(key, name)?;
+                    let value = store.losses().decode::<V>(value, id, name)?;
+                    Change::Put { keyspace, key, value, expires_at }
+                }
+                Change::Delete { keyspace, key } => {
+                    Change::Delete { keyspace, key: K::decode_key(key, name)? }
+                }
+                Change::DeleteRange { keyspace, start, end } => {
+                    Change::DeleteRange { keyspace, start, end }
+                }
+                Change::Ingest { keyspace, start, end } => Change::Ingest { keyspace, start, end },
+                _ => unreachable!("only changes to keys are selected"),
+            })
+        };
+        self.changes.iter().filter(is_own).map(decode).collect()
+    }
 }
 
 /// One change within a [`Commit`].
@@ -79,7 +162,8 @@ pub enum Change<K = Vec<u8>, V = Value> {
         /// When the key expires, if it has a time to live.
         expires_at: Option<SystemTime>,
     },
-    /// A key was deleted, or was removed after it had expired. It may not have existed.
+    /// A key was deleted, or was removed after it had [expired](Commit::is_expiry). It may not have
+    /// existed.
     Delete {
         /// The name of the keyspace.
         keyspace: String,
@@ -131,8 +215,10 @@ pub enum Change<K = Vec<u8>, V = Value> {
 /// falls further behind gets [`Error::ChangesTrimmed`]. It must then take a snapshot, call
 /// [`Db::sync`](crate::Db::sync), copy the snapshot, and follow the changes after its position.
 ///
-/// The same error refuses the position of a commit that a restore has undone. After a forced
-/// recovery of a replicated store, only its [timeline](crate::Db::timeline) shows that.
+/// The same error refuses the position of a commit that a restore has undone, and any position from
+/// before the forced recovery of a replicated store.
+///
+/// A node that lacks retained commits, as after it has joined, fetches them from the other nodes.
 ///
 /// ```
 /// # let dir = tempfile::tempdir()?;
@@ -155,8 +241,10 @@ pub enum Change<K = Vec<u8>, V = Value> {
 /// - A feed that is about a million entries behind can get `ChangesTrimmed` although the WAL still
 ///   has them. The store remembers only that far back which requests were refused or repeated.
 pub struct ChangeFeed<K = Bytes, V = Bytes> {
-    /// The position of the last entry that was returned or skipped.
+    /// The log index of the last entry that was returned or skipped.
     position: Position,
+    /// Turns log indexes into the positions that programs see.
+    gap: Gap,
     /// The entries after `position`, copied out of the WAL.
     entries: VecDeque<Vec<u8>>,
     /// The fragments of a replicated store's large commits that the feed has passed, by index. They
@@ -180,6 +268,7 @@ pub struct ChangeFeed<K = Bytes, V = Bytes> {
 
 type Probe = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
 
+type CommitOf<K, V> = Commit<<K as KeyType>::Owned, <V as ValueType>::Owned>;
 type ChangeOf<K, V> = Change<<K as KeyType>::Owned, <V as ValueType>::Owned>;
 
 impl<K, V> std::fmt::Debug for ChangeFeed<K, V> {
@@ -201,16 +290,17 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         }
 
         let wal = store.current()?.log().clone();
+        let gap = store.gap();
         let oldest = Position(wal.first().0 - 1);
         let last = Position(wal.last().0.max(store.applied().0));
-        let index = store.gap().index(position);
+        let trimmed = Error::ChangesTrimmed { position, oldest: gap.shifted(oldest) };
 
         // A position far ahead is from after the gap of another copy. One that is only a little
         // ahead can be the writer's, if this store is read-only.
-        if index.0 < oldest.0 || index.0.saturating_sub(last.0) >= gap::LEN_MIN / 2 {
-            return Err(Error::ChangesTrimmed { position, oldest });
-        }
+        let is_near = |index: &Index| index.0.saturating_sub(last.0) < gap::LEN_MIN / 2;
+        let index = gap.index(position).filter(is_near).ok_or(trimmed)?;
         if index.0 > last.0 {
+            let last = gap.shifted(last);
             let reason = format!("position {position} is after the store's last commit, {last}");
             return Err(Error::InvalidArgument(reason));
         }
@@ -219,7 +309,13 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         let is_dropped = only.is_some_and(|keyspace| store.check_keyspace(keyspace).is_err());
         let end = is_dropped.then(|| Position(store.applied().0));
         let bookmark = store.feeds().register(index, only);
-        Ok(Self { position: Position(index.0), end, ..Self::at(store, bookmark) })
+        let feed = Self { position: Position(index.0), end, gap, ..Self::at(store, bookmark) };
+
+        // Only the other replicas can tell whether the commits before this node's log are gone.
+        if index.0 < oldest.0 {
+            feed.read_entries(feed.position).map_err(|error| feed.for_program(error))?;
+        }
+        Ok(feed)
     }
 
     fn at(store: Arc<Store>, bookmark: Arc<Bookmark>) -> Self {
@@ -228,6 +324,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             entries: VecDeque::new(),
             fragments: BTreeMap::new(),
             fragments_term: 0,
+            gap: store.gap(),
             store,
             only: bookmark.only(),
             bookmark,
@@ -239,7 +336,16 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
 
     /// Returns the position after which the feed continues.
     pub fn position(&self) -> Position {
-        self.store.gap().position(Index(self.position.0))
+        self.gap.position(Index(self.position.0))
+    }
+
+    /// Turns the log indexes in an error into positions.
+    fn for_program(&self, error: Error) -> Error {
+        let Error::ChangesTrimmed { oldest, .. } = error else { return error };
+        Error::ChangesTrimmed {
+            position: self.position(),
+            oldest: self.store.gap().shifted(oldest),
+        }
     }
 
     /// Returns the keyspace that had `name` at the feed's position, without its types. The store
@@ -275,7 +381,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     /// one keyspace ends with [`Error::KeyspaceDropped`] once it has passed the drop.
     ///
     /// [`Error::Unavailable`] if a replica has been without a leader for its request timeout, so
-    /// that the others may have commits which it lacks. Call again to keep waiting.
+    /// that the others may have commits which it lacks. Call again to keep waiting. The same
+    /// holds if it has to fetch retained commits, and no other node answers.
     pub fn try_next(&mut self) -> Result<Option<Commit<K::Owned, V::Owned>>> {
         let commit = self.next_on_this_node()?;
         if commit.is_none()
@@ -315,17 +422,27 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
                 self.store.check_keyspace(keyspace)?;
             }
 
-            let Some(changes) = self.pass_entry()? else { return Ok(None) };
-            if !changes.is_empty() {
+            // After a recovery, the next entry may be of either history.
+            let passed = if self.store.gap() == self.gap {
+                self.pass_entry()
+            } else {
+                let oldest = Position(self.store.applied().0);
+                Err(Error::ChangesTrimmed { position: self.position, oldest })
+            };
+
+            let Some(commit) = passed.map_err(|error| self.for_program(error))? else {
+                return Ok(None);
+            };
+            if !commit.changes.is_empty() {
                 // The deadline of an earlier probe must not end a later wait for a leader.
                 *lock(&self.probe) = None;
-                return Ok(Some(Commit { position: self.position, changes }));
+                return Ok(Some(Commit { position: self.position(), ..commit }));
             }
         }
     }
 
     /// Advances by one entry and returns its changes, unless this node has no further entry.
-    fn pass_entry(&mut self) -> Result<Option<Vec<ChangeOf<K, V>>>> {
+    fn pass_entry(&mut self) -> Result<Option<CommitOf<K, V>>> {
         if self.entries.is_empty() {
             self.read_ahead()?;
         }
@@ -333,25 +450,25 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
 
         let index = Index(self.position.0 + 1);
         let entry = Entry::decode(index, entry)?;
-        let changes = match entry.header.kind {
+        let commit = match entry.header.kind {
             EntryKind::FRAGMENT => {
                 self.fragments_term = entry.header.term;
                 self.fragments.insert(index, engine::decode_fragment(entry.command)?.to_vec());
-                Vec::new()
+                Commit::empty()
             }
             EntryKind::JOIN => {
                 let join = Join::decode(entry.command)?;
-                let changes = self.decode(&join.entry(&entry, &self.join(&join, index)?))?;
+                let commit = self.decode(&join.entry(&entry, &self.join(&join, index)?))?;
                 self.fragments.clear();
-                changes
+                commit
             }
             // A `NOOP` in the term of the fragments does not interrupt their commit.
-            EntryKind::NOOP if entry.header.term <= self.fragments_term => Vec::new(),
+            EntryKind::NOOP if entry.header.term <= self.fragments_term => Commit::empty(),
             // The fragments will never be joined: their leader has given up, or a new term has
             // begun.
             EntryKind::DISCARD | EntryKind::NOOP => {
                 self.fragments.clear();
-                Vec::new()
+                Commit::empty()
             }
             _ => self.decode(&entry)?,
         };
@@ -360,10 +477,10 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         self.entries.pop_front();
         self.position = Position(index.0);
 
-        if matches!(changes[..], [Change::DropKeyspace(_)]) {
+        if matches!(commit.changes[..], [Change::DropKeyspace(_)]) {
             self.end = Some(self.position);
         }
-        Ok(Some(changes))
+        Ok(Some(commit))
     }
 
     /// Fills `entries`, which is empty.
@@ -395,7 +512,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     }
 
     /// Waits for the next commit, on any async runtime. Dropping the future loses no commit. A feed
-    /// that is far behind reads the disk, which blocks.
+    /// that is far behind reads the disk or asks another node, which blocks.
     ///
     /// # Errors
     ///
@@ -424,44 +541,29 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     /// Copies the next committed entries out of the WAL.
     fn read_entries(&self, after: Position) -> Result<VecDeque<Vec<u8>>> {
         let writer = self.store.writer()?;
-        let wal = writer.engine().log();
+        let engine = writer.engine();
         let trimmed = |first: u64| Error::ChangesTrimmed {
             position: self.position,
             oldest: Position(first - 1),
         };
-        if after.0 + 1 < wal.first().0 {
-            return Err(trimmed(wal.first().0));
+
+        let first = engine.log().first().0;
+        if after.0 + 1 < first {
+            #[cfg(feature = "replicated")]
+            if let Some(replica) = writer.log().replica()
+                && let Some(entries) = replica.fetch_retained(Index(after.0), Index(first - 1))?
+            {
+                return Ok(entries.into());
+            }
+            return Err(trimmed(first));
         }
 
-        // The committed index is taken first, and each call creates a new reader. An older reader
-        // could have buffered uncommitted records, which a new leader may have replaced since.
-        let last = writer.committed()?;
-        let mut reader = wal.reader(Lsn(after.0 + 1));
-        let mut entries = VecDeque::new();
-        let mut len = 0;
-        while reader.next_lsn().0 <= last.0 && len < READ_AHEAD_LEN {
-            let records = match reader.next_records() {
-                Ok(Some(records)) => records,
-                Ok(None) => break,
-                // Return the entries before the problem first.
-                Err(_) if !entries.is_empty() => break,
-                Err(strandline_wal::Error::OutOfRange { first, .. }) => return Err(trimmed(first)),
-                Err(error) => return Err(error.into()),
-            };
-            for record in records.iter() {
-                let (lsn, record) = record.map_err(|error| malformed(error.to_string()))?;
-                if lsn.0 <= last.0 {
-                    debug_assert_eq!(
-                        lsn.0,
-                        after.0 + 1 + entries.len() as u64,
-                        "a feed skips no entry"
-                    );
-                    len += record.payload.len();
-                    entries.push_back(record.payload.to_vec());
-                }
+        match engine.read_log(Index(after.0), writer.committed()?, READ_AHEAD_LEN) {
+            Err(engine::Error::Wal(strandline_wal::Error::OutOfRange { first, .. })) => {
+                Err(trimmed(first))
             }
+            entries => Ok(entries?.into()),
         }
-        Ok(entries)
     }
 
     /// Returns the whole command of the `JOIN` entry at `index`.
@@ -496,7 +598,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     }
 
     /// Returns the changes of an entry. There are none if it is internal or had no effect.
-    fn decode(&self, entry: &Entry<'_>) -> Result<Vec<ChangeOf<K, V>>> {
+    fn decode(&self, entry: &Entry<'_>) -> Result<CommitOf<K, V>> {
         // The kinds above `KEYSPACE` include a replicated store's requests. A request encloses a
         // batch or a change of keyspaces, and counts only if the replicas have executed it.
         #[cfg(feature = "replicated")]
@@ -511,37 +613,47 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
                 Some(Body::Keyspace(command) | Body::Ingest { command, .. }) => {
                     self.decode_keyspace_entry(&Entry { command, ..*entry })
                 }
-                _ => Ok(Vec::new()),
+                _ => Ok(Commit::empty()),
             };
         }
 
         match entry.header.kind {
             EntryKind::BATCH => self.decode_batch(entry.command),
             EntryKind::KEYSPACE => self.decode_keyspace_entry(entry),
-            EntryKind::NOOP => Ok(Vec::new()),
+            EntryKind::NOOP => Ok(Commit::empty()),
             EntryKind(kind) => Err(malformed(format!("unexpected kind {kind}"))),
         }
     }
 
-    fn decode_keyspace_entry(&self, entry: &Entry<'_>) -> Result<Vec<ChangeOf<K, V>>> {
+    fn decode_keyspace_entry(&self, entry: &Entry<'_>) -> Result<CommitOf<K, V>> {
         let command = engine::decode_keyspace_command(entry.command)?;
         match command {
-            KeyspaceCommand::Rename(renaming) => return Ok(self.decode_renaming(&renaming)),
+            KeyspaceCommand::Rename(renaming) => {
+                // A copy appears as an ingestion into the keyspace under its new name.
+                let name = Layout::decode(renaming.first.to).name().to_owned();
+                let keyspaces = vec![(renaming.first.keyspace, name)];
+                return Ok(Commit {
+                    changes: self.decode_renaming(&renaming),
+                    keyspaces,
+                    ..Commit::empty()
+                });
+            }
             KeyspaceCommand::Ingest(ingest) => return self.decode_ingestion(ingest.ranges),
             _ => {}
         }
 
         // Several nodes may have proposed the same change, and only the first had an effect.
         let Some(changed) = self.store.engine()?.keyspace_changed_by(entry)? else {
-            return Ok(Vec::new());
+            return Ok(Commit::empty());
         };
         let name = self.layout(changed)?.name().to_owned();
-        Ok(match command {
+        let changes = match command {
             _ if is_internal(&name) => Vec::new(),
             KeyspaceCommand::Create(_) if self.only.is_none() => vec![Change::CreateKeyspace(name)],
             KeyspaceCommand::Drop(id) if self.covers(id) => vec![Change::DropKeyspace(name)],
             _ => Vec::new(),
-        })
+        };
+        Ok(Commit { changes, ..Commit::empty() })
     }
 
     /// Returns the changes of a renaming that has taken effect. No other gets here: a local store
@@ -569,35 +681,50 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         self.only.is_none_or(|only| only == keyspace)
     }
 
-    fn decode_batch(&self, batch: &[u8]) -> Result<Vec<ChangeOf<K, V>>> {
-        let mut changes = Vec::new();
+    fn decode_batch(&self, batch: &[u8]) -> Result<CommitOf<K, V>> {
+        let mut commit = Commit::empty();
         for op in engine::Batch::decode(batch) {
             let op = op?;
-            if self.covers(op.keyspace) {
-                changes.extend(self.decode_op(op)?);
+            if !self.covers(op.keyspace) {
+                continue;
             }
+            let layout = self.layout(op.keyspace)?;
+            if is_internal(layout.name()) {
+                continue;
+            }
+
+            let Some(key) = layout.key_of(op.key.to_vec()) else {
+                // This row is in the index of deadlines (see `keys::layout`). Only the store's own
+                // cleaning deletes one, and the only keys that it deletes are expired.
+                commit.is_expiry |= matches!(op.kind, OpKind::Delete);
+                continue;
+            };
+            if commit.keyspaces.iter().all(|(known, _)| *known != op.keyspace) {
+                commit.keyspaces.push((op.keyspace, layout.name().into()));
+            }
+            commit.changes.push(self.decode_op(op, key, &layout)?);
         }
-        Ok(changes)
+        Ok(commit)
     }
 
     /// The ranges of an ingestion are encoded like range deletions.
-    fn decode_ingestion(&self, ranges: &[u8]) -> Result<Vec<ChangeOf<K, V>>> {
+    fn decode_ingestion(&self, ranges: &[u8]) -> Result<CommitOf<K, V>> {
         let ingested = |change| match change {
             Change::DeleteRange { keyspace, start, end } => Change::Ingest { keyspace, start, end },
             _ => unreachable!("the entry was checked when it was decoded"),
         };
-        Ok(self.decode_batch(ranges)?.into_iter().map(ingested).collect())
+        let commit = self.decode_batch(ranges)?;
+        Ok(Commit { changes: commit.changes.into_iter().map(ingested).collect(), ..commit })
     }
 
-    /// Returns `None` for a row that the program cannot see: one in an internal keyspace, or in an
-    /// expiring keyspace's index of deadlines (see `keys::layout`).
-    fn decode_op(&self, op: engine::Op<'_>) -> Result<Option<ChangeOf<K, V>>> {
-        let layout = self.layout(op.keyspace)?;
-        let key = layout.key_of(op.key.to_vec()).filter(|_| !is_internal(layout.name()));
-        let Some(key) = key else { return Ok(None) };
-
+    fn decode_op(
+        &self,
+        op: engine::Op<'_>,
+        key: Vec<u8>,
+        layout: &Layout,
+    ) -> Result<ChangeOf<K, V>> {
         let keyspace = layout.name().to_owned();
-        Ok(Some(match op.kind {
+        Ok(match op.kind {
             OpKind::Put(row) => {
                 let (deadline, value) = layout.split(row.to_vec().into())?;
                 let key = K::decode_key(key, &keyspace)?;
@@ -609,7 +736,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
                 let end = end.and_then(|end| layout.key_of(end.to_vec()));
                 Change::DeleteRange { keyspace, start: key, end }
             }
-        }))
+        })
     }
 
     /// Returns a keyspace with the name that it had at the entry that is being decoded.
@@ -636,7 +763,7 @@ pub(crate) fn skip_empty_entries(store: &Arc<Store>, bookmark: &Bookmark, last: 
 
     // After an error the bookmark stays, so that the feed itself reports it.
     while feed.position.0 < last.0
-        && feed.pass_entry().is_ok_and(|changes| changes.is_some_and(|all| all.is_empty()))
+        && feed.pass_entry().is_ok_and(|commit| commit.is_some_and(|one| one.changes.is_empty()))
     {
         if feed.fragments.is_empty() {
             bookmark.advance(Index(feed.position.0));

@@ -433,6 +433,29 @@ impl Db {
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E>,
     ) -> Result<T, E> {
+        transact(self.store(), body).map(|(output, _)| output)
+    }
+
+    /// Like [`transact`](Db::transact), but also returns the position of the commit. A consumer of the
+    /// [change feed](Db::changes) has seen the transaction once it has reached that position.
+    ///
+    /// A transaction that writes nothing gets a position that includes all that it has read.
+    ///
+    /// ```
+    /// # let db = strandline::Db::temporary()?;
+    /// let mut feed = db.changes(db.position())?;
+    /// let ((), position) = db.transact_with_position(|tx| tx.put(&db, "order/17", "paid"))?;
+    /// assert_eq!(feed.try_next()?.unwrap().position, position);
+    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The same as [`transact`](Db::transact).
+    pub fn transact_with_position<T, E: From<Error>>(
+        &self,
+        body: impl FnMut(&mut Transaction) -> Result<T, E>,
+    ) -> Result<(T, Position), E> {
         transact(self.store(), body)
     }
 
@@ -480,6 +503,22 @@ impl Db {
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E> + Send + 'static,
     ) -> Result<T, E> {
+        transact_async(self.store(), body).await.map(|(output, _)| output)
+    }
+
+    /// Like [`transact_with_position`](Db::transact_with_position), but waits like
+    /// [`transact_async`](Db::transact_async).
+    ///
+    /// # Errors
+    ///
+    /// The same as [`transact`](Db::transact).
+    pub async fn transact_with_position_async<
+        T: Send + 'static,
+        E: From<Error> + Send + 'static,
+    >(
+        &self,
+        body: impl FnMut(&mut Transaction) -> Result<T, E> + Send + 'static,
+    ) -> Result<(T, Position), E> {
         transact_async(self.store(), body).await
     }
 
@@ -494,10 +533,8 @@ impl Db {
     /// A restored backup, a checkpoint, a local store that becomes replicated and a store that
     /// `Node::recover` has rebuilt each have a new timeline.
     ///
-    /// Only the last of these gives the positions of lost commits to new ones. A consumer of a
-    /// replicated store's change feed therefore saves the timeline before it takes its first
-    /// snapshot, and compares it each time that it has opened a feed. If it differs, the consumer
-    /// must start again from a snapshot.
+    /// The change feed refuses the positions of commits that another timeline has lost, so a consumer
+    /// need not compare timelines.
     ///
     /// ```
     /// # let db = strandline::Db::temporary()?;
@@ -578,13 +615,14 @@ impl Db {
     }
 
     /// Returns a feed of the commits after the position `after`. See [`ChangeFeed`]. It reports
-    /// typed keys and values as bytes; [`Keyspace::changes`] decodes them.
+    /// typed keys and values as bytes; [`Commit::changes_in`](crate::Commit::changes_in) and
+    /// [`Keyspace::changes`] decode them.
     ///
     /// # Errors
     ///
     /// [`Error::ChangesTrimmed`] if those commits are no longer in the WAL, or `after` is of a
-    /// commit that a restore has undone. [`Error::InvalidArgument`] if the store has not reached
-    /// `after`, or is a stale replica.
+    /// commit that a restore has undone, or from before a forced recovery. [`Error::InvalidArgument`]
+    /// if the store has not reached `after`, or is a stale replica.
     pub fn changes(&self, after: Position) -> Result<ChangeFeed> {
         ChangeFeed::new(Arc::clone(self.store()), after, None)
     }
@@ -718,7 +756,7 @@ impl Db {
 
         let position = |index| self.store().gap().position(index);
         let log_id = wal.new_log_id;
-        let history = |index| Some(gap::plan(log_id, position(index)));
+        let history = |index| Some(gap::plan(log_id, index, position(index)));
 
         // Only a writer may use hard links. A table that a reader has flushed exists only in
         // memory, so a link would get the writer's table of the same name.

@@ -78,8 +78,8 @@ pub enum Error {
         /// The name under which the handle was opened.
         name: String,
     },
-    /// The commits that a change feed needs are no longer in the WAL, or a restore has undone the
-    /// commit at its position.
+    /// The commits that a change feed needs are no longer in the WAL, or a restore or a forced
+    /// recovery may have undone the commit at its position.
     #[error(
         "the changes after position {position} were trimmed from the log or undone by a restore, \
          and the log now starts after {oldest}; start again from a snapshot, and consider raising \

@@ -22,7 +22,7 @@ use crate::store::Store;
 use crate::store::replicated_log::format::encode_failure;
 use crate::store::write::command::{Command, CommandResult, Context, Effect, Failure, Obstacle};
 use crate::store::write::{Action, Write};
-use crate::{AsValue, CommandError, Db, Error, Result, Transaction, VALUE_LEN_MAX};
+use crate::{AsValue, CommandError, Db, Error, Position, Result, Transaction, VALUE_LEN_MAX};
 
 /// The most bytes of an encoded command.
 const COMMAND_LEN_MAX: usize = VALUE_LEN_MAX;
@@ -232,9 +232,22 @@ impl<M: Machine> MachineHandle<M> {
     /// - Those of a write to a [`Keyspace`](crate::Keyspace#errors). After [`Error::Unknown`], another
     ///   call is another command. To make that safe, give the command an id that `apply` remembers.
     pub fn execute(&self, command: &M::Command) -> Result<M::Reply, M::Error> {
+        self.execute_with_position(command).map(|(reply, _)| reply)
+    }
+
+    /// Like [`execute`](Self::execute), but also returns the position of the command. A consumer of
+    /// the [change feed](Db::changes) has seen its writes once it has reached that position.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`execute`](Self::execute).
+    pub fn execute_with_position(
+        &self,
+        command: &M::Command,
+    ) -> Result<(M::Reply, Position), M::Error> {
         let (command, write) = Self::encode(command)?;
-        self.registration.0.commit(write)?;
-        Self::decode(&command)
+        let position = self.registration.0.commit(write)?;
+        Ok((Self::decode(&command)?, position))
     }
 
     /// Like [`execute`](Self::execute), but does not block. Commands are ordered, and their futures
@@ -244,9 +257,21 @@ impl<M: Machine> MachineHandle<M> {
     ///
     /// The same as [`execute`](Self::execute).
     pub async fn execute_async(&self, command: &M::Command) -> Result<M::Reply, M::Error> {
+        self.execute_with_position_async(command).await.map(|(reply, _)| reply)
+    }
+
+    /// Like [`execute_with_position`](Self::execute_with_position), but does not block.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`execute`](Self::execute).
+    pub async fn execute_with_position_async(
+        &self,
+        command: &M::Command,
+    ) -> Result<(M::Reply, Position), M::Error> {
         let (command, write) = Self::encode(command)?;
-        self.registration.0.commit_async(write).await?;
-        Self::decode(&command)
+        let position = self.registration.0.commit_async(write).await?;
+        Ok((Self::decode(&command)?, position))
     }
 
     fn encode(command: &M::Command) -> Result<(Arc<Command>, Write)> {

@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use strandline_engine as engine;
-use strandline_engine::{Index, Ingest, IngestSource, KeyspaceId, Op, OpKind, TableIngestion};
+use strandline_engine::{Ingest, IngestSource, KeyspaceId, Op, OpKind, TableIngestion};
 
 use crate::bulk::deleted_ranges::DeletedRanges;
 use crate::bulk::temporary::Temporary;
@@ -31,6 +31,7 @@ use crate::keys::layout::{Layout, split_index_key};
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::store::cleaning::abandoned;
+use crate::store::gap;
 use crate::store::write::binding::Bindings;
 use crate::store::write::ingestion_space::Staged;
 use crate::store::write::{Action, Write};
@@ -404,8 +405,8 @@ impl Sink {
             Sink::Tables(tables) => Ok(tables.add(batch)?),
             Sink::Staged { keyspace, batches } => {
                 let rows = engine::stage_batch(keyspace.id(), batches.count(), batch)?;
-                let Position(index) = db.store().commit(Write::durable(Action::Batch(rows)))?;
-                batches.add(batch, Index(index));
+                let position = db.store().commit(Write::durable(Action::Batch(rows)))?;
+                batches.add(batch, gap::unshift(position, db.store().engine()?.applied()));
                 Ok(())
             }
         }
@@ -480,7 +481,7 @@ fn commit_staged(
 fn resolve(db: &Db, staging: &Temporary) -> Result<Position> {
     let engine = staging.discard().and_then(|()| db.store().current());
     let index = engine.map_err(|_| Error::Unknown)?.ingested_at(staging.id());
-    index.map(|index| Position(index.0)).ok_or_else(given_up)
+    index.map(|index| db.store().gap().position(index)).ok_or_else(given_up)
 }
 
 fn given_up() -> Error {
@@ -490,6 +491,7 @@ fn given_up() -> Error {
 #[cfg(test)]
 mod tests {
     use strandline_disk::SimulatedDisk;
+    use strandline_engine::Index;
 
     use super::*;
     use crate::fixture::{open_replicated, wait_until};

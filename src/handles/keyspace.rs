@@ -428,7 +428,7 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
         let Self { store, id, layout, binding, unrecorded, .. } = self.clone();
         let by_bytes =
             Keyspace::<Bytes, V> { store, id, layout, binding, unrecorded, types: PhantomData };
-        transact(&self.store, |tx| {
+        let transacted = transact(&self.store, |tx| {
             if !is_expected(tx.get(&by_bytes, &key)?) {
                 return Ok(false);
             }
@@ -440,6 +440,7 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
                 None => tx.put(&by_bytes, &key, new)?,
             }
             Ok(true)
-        })
+        });
+        transacted.map(|(outcome, _)| outcome)
     }
 }

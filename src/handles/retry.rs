@@ -24,7 +24,7 @@ use crate::store::write::history::{ReadSet, WriteSet};
 use crate::store::write::key_locks::{Claim, TIME_LIMIT_MIN};
 use crate::store::write::writer::{KeyLock, Reach, Writer};
 use crate::store::write::{OnConflict, Write, waiting};
-use crate::{Error, Result, StorageError};
+use crate::{Error, Position, Result, StorageError};
 
 /// A conflict is reported after `ATTEMPTS_MAX` attempts, or after `OVERRUNS_MAX` attempts that
 /// exceeded the time limit of their key lock. Only a closure that waits for another thread to
@@ -104,12 +104,12 @@ impl Attempts {
 pub(crate) fn transact<T, E: From<Error>>(
     store: &Arc<Store>,
     mut body: impl FnMut(&mut Transaction) -> Result<T, E>,
-) -> Result<T, E> {
+) -> Result<(T, Position), E> {
     refuse_nesting()?;
     let (output, open, write, attempts) = first_attempt(Transaction::new(store), &mut body)?;
     match store.commit(Arc::clone(&write)) {
         Err(Error::Conflict) => drop(open),
-        outcome => return outcome.map(|_| output).map_err(E::from),
+        outcome => return outcome.map(|position| (output, position)).map_err(E::from),
     }
     retry(store, attempts, write, body)
 }
@@ -118,7 +118,7 @@ pub(crate) fn transact<T, E: From<Error>>(
 pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 'static>(
     store: &Arc<Store>,
     mut body: impl FnMut(&mut Transaction) -> Result<T, E> + Send + 'static,
-) -> Result<T, E> {
+) -> Result<(T, Position), E> {
     refuse_nesting()?;
 
     // A crash test must be repeatable, so it cannot use another thread.
@@ -129,7 +129,7 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
     let (output, open, write, attempts) = first_attempt(transaction, &mut body)?;
     match store.commit_async(Arc::clone(&write)).await {
         Err(Error::Conflict) => drop(open),
-        outcome => return outcome.map(|_| output).map_err(E::from),
+        outcome => return outcome.map(|position| (output, position)).map_err(E::from),
     }
 
     #[cfg(feature = "simulation")]
@@ -183,7 +183,7 @@ fn retry<T, E: From<Error>>(
     mut attempts: Attempts,
     mut last: Arc<Write>,
     mut body: impl FnMut(&mut Transaction) -> Result<T, E>,
-) -> Result<T, E> {
+) -> Result<(T, Position), E> {
     let writer = store.writer()?;
 
     // The key lock of the previous attempt, if its request is still in the wait queue.
@@ -220,17 +220,17 @@ fn retry<T, E: From<Error>>(
         kept = (is_announced || matches!(appended, Appended::Conflict { .. })).then_some(key_lock);
         let proposed = waiting::now();
         let timer = store.monitor().begin_commit(&write);
-        match store.monitor().end_commit(timer, writer.finish(appended)) {
+        match store.end_commit(timer, writer.finish(appended)) {
             Err(Error::Conflict) => last = write,
             Err(error) => return Err(error.into()),
-            Ok(_) => {
+            Ok(position) => {
                 // Throttling sleeps, so the lock must be released first. Other writers are waiting
                 // for it.
                 drop(kept);
                 if !write.is_empty() {
                     writer.engine().throttle(write.size());
                 }
-                return output;
+                return output.map(|output| (output, position));
             }
         }
 

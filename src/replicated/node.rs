@@ -13,6 +13,7 @@ use strandline_replication::cluster::{DEFAULT_DATABASE, RecoveryPlan};
 use super::local_data::bring_local_store;
 use super::{ModeChange, NodeOptions};
 use crate::store::backups::cluster::NodeBackups;
+use crate::store::gap::Gap;
 use crate::store::log::Log;
 use crate::store::replicated_log::ReplicatedLog;
 use crate::store::replicated_log::handler::RequestHandler;
@@ -66,8 +67,8 @@ pub struct Recovery {
     pub is_needed: bool,
     /// The nodes that do not answer, in ascending order.
     pub silent_nodes: Vec<u64>,
-    /// The [id](super::Status::id) of each store that cannot elect a leader, and the end of its
-    /// newest surviving copy. Later commits are lost, and their positions are used again.
+    /// The [id](super::Status::id) of each store that cannot elect a leader, and the last position
+    /// of its newest surviving copy. Later commits are lost.
     pub rebuilt_stores: Vec<(u64, Position)>,
     /// The ids of the stores of which no intact copy survives.
     pub stores_without_copy: Vec<u64>,
@@ -75,10 +76,20 @@ pub struct Recovery {
 
 impl Recovery {
     /// Waits for a plan, whose steps have their own timeouts.
-    fn wait_for(plan: impl Future<Output = node::Result<RecoveryPlan>>) -> Result<Self> {
+    fn wait_for(
+        node: &node::Node,
+        plan: impl Future<Output = node::Result<RecoveryPlan>>,
+    ) -> Result<Self> {
+        // The positions are those from before this recovery.
+        let map = node.map();
+        let gap_of = |group| {
+            let earlier = map.as_ref().and_then(|map| map.groups.get(&group)?.recovery.as_ref());
+            Gap::after_recovery(earlier.map_or(0, |earlier| earlier.seed.generation()))
+        };
+
         let plan = block_on(Duration::MAX, plan).ok_or(Error::Unknown)??;
         let rebuilt =
-            plan.groups.iter().map(|recovery| (recovery.group.0, Position(recovery.last.index.0)));
+            plan.groups.iter().map(|one| (one.group.0, gap_of(one.group).position(one.last.index)));
         Ok(Self {
             is_needed: !plan.is_empty(),
             silent_nodes: plan.silent.iter().map(|node| node.0).collect(),
@@ -222,7 +233,8 @@ impl Node {
     /// [`Error::Unavailable`] if a node that answers has not opened all its stores, or if this node
     /// does not have the newest list of members.
     pub fn plan_recovery(&self) -> Result<Recovery> {
-        Recovery::wait_for(self.member()?.plan_recovery())
+        let node = self.member()?;
+        Recovery::wait_for(&node, node.plan_recovery())
     }
 
     /// Brings the cluster back into service after it has lost a majority for good, and returns what
@@ -238,11 +250,12 @@ impl Node {
     ///
     /// # Change feeds
     ///
-    /// The positions of lost commits are used again. Each rebuilt store therefore gets a new
-    /// [timeline](Db::timeline), which tells a consumer that its saved position is no longer valid.
+    /// All positions of a rebuilt store jump ahead, and it gets a new [timeline](Db::timeline). Its open
+    /// feeds, and those at a position from before, fail with [`Error::ChangesTrimmed`].
     pub fn recover(&self, lost: &[u64]) -> Result<Recovery> {
         let lost = lost.iter().copied().map(NodeId).collect();
-        Recovery::wait_for(self.member()?.recover(&lost))
+        let node = self.member()?;
+        Recovery::wait_for(&node, node.recover(&lost))
     }
 
     /// Closes all stores, transfers leadership where this node has it, and releases the directory

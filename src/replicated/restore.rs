@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use strandline_backup::Restore;
 use strandline_disk::{Disk, RealDisk};
-use strandline_engine::{EngineOptions, GroupId};
+use strandline_engine::{EngineOptions, GroupId, Index};
 use strandline_node::backup::{Layout, replaying};
 
+use crate::Position;
 use crate::backup::{Archive, Backup, Error, Point, Progress, Restored, Result, Target};
 use crate::store::backups::REPLICATED;
 use crate::store::gap::{self, CopyKind};
@@ -68,6 +69,7 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
     let archives = target.only_store()?;
     let dir = dir.as_ref();
     strandline_engine::refuse_empty_path(dir)?;
+    let point = &without_shift(&archives, point)?;
     let layout = Layout::at(&archives, point)?;
     let is_wanted = |archive: &&Archive| {
         layout.as_ref().is_none_or(|layout| layout.groups().any(|(id, _)| id == archive.group()))
@@ -108,6 +110,21 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
     // Until this last step the directory is marked as unfinished, so a crash cannot leave a cluster
     // that opens with only some of its stores.
     restore.finish(Some(&layout.encode())).map(|()| RestoredCluster { stores, missing })
+}
+
+/// Translates the position of a store that a recovery has rebuilt. Archives count log indexes.
+fn without_shift(archives: &[Archive], point: &Point) -> Result<Point> {
+    let (Point::Index(position), [archive]) = (point, archives) else { return Ok(point.clone()) };
+    let catalog = archive.catalog()?;
+    let first = catalog.backups.iter().map(|backup| backup.index().0).min().unwrap_or(0);
+    let last = catalog.latest().map_or(0, |latest| catalog.archived_until(latest).0.0);
+
+    // In a longer archive the index would be ambiguous, so the restore refuses the position.
+    let len = last.saturating_sub(first);
+    if *position <= last || len >= gap::SHIFT_STEP {
+        return Ok(point.clone());
+    }
+    Ok(Point::Index(gap::unshift(Position(*position), Index(first + len / 2)).0))
 }
 
 /// Returns whether the first backup in `archive` was never completed, or came after `point`.

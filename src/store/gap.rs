@@ -16,6 +16,11 @@
 //! stand for the same state. The copy thus reports position 100 until its first commit, and a feed
 //! can resume there. A restored replica has no marker, because it must start with an empty log. A
 //! salvaged store has none either, because it may lack keys.
+//!
+//! `Node::recover` starts a new history too, but its log goes on without a gap. All positions of the
+//! rebuilt store are therefore *shifted*: `position = index + number of the recovery * 2^32`. Every
+//! node takes that number from the cluster map. The feed refuses all positions from before, because
+//! the map does not say which of them an earlier recovery has lost.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -34,6 +39,17 @@ use crate::Position;
 /// 4,000 generations of copies.
 pub(crate) const LEN_MIN: u64 = 1 << 32;
 const LEN_SPREAD: u64 = 1 << 41;
+
+/// The shift for each unit of a recovery's number. It is more than the entries that a log retains or
+/// a recovery loses. The number rises by up to 200,000 each time, so positions stay below 2^53 for
+/// ten recoveries.
+pub(crate) const SHIFT_STEP: u64 = 1 << 32;
+
+/// Returns the index of a position that may be shifted. It must be within half a step of `near`.
+pub(crate) fn unshift(position: Position, near: Index) -> Index {
+    let steps = position.0.saturating_sub(near.0).saturating_add(SHIFT_STEP / 2) / SHIFT_STEP;
+    Index(position.0.checked_sub(steps * SHIFT_STEP).unwrap_or(position.0))
+}
 
 /// The kind of store as which a copy will be opened.
 #[derive(Clone, Copy)]
@@ -81,9 +97,11 @@ pub(crate) fn leave(
 }
 
 /// Describes the gap of a local copy that is yet to be written. Its WAL gets the id `log_id`, and
-/// it has the commits up to `position`.
-pub(crate) fn plan(log_id: u64, position: Position) -> NewHistory {
-    NewHistory { skipped: len_of(log_id), first_entry: encode_marker(position) }
+/// it has the commits up to `index`, whose position is `position`.
+pub(crate) fn plan(log_id: u64, index: Index, position: Position) -> NewHistory {
+    // The positions of the copy must also follow one that is shifted.
+    let skipped = position.0.saturating_sub(index.0) + len_of(log_id);
+    NewHistory { skipped, first_entry: encode_marker(position) }
 }
 
 fn len_of(log_id: u64) -> u64 {
@@ -95,12 +113,13 @@ fn encode_marker(before: Position) -> Vec<u8> {
     EntryHeader { seed: before.0, ..EntryHeader::of_kind(EntryKind::NOOP) }.encode().into()
 }
 
-/// The gap with which the WAL of a local store starts.
-#[derive(Clone, Copy, Debug, Default)]
+/// The gap with which the WAL of a local store starts, or the shift of a rebuilt replicated store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Gap {
     /// Without a gap, both are 0.
     before: Position,
     marker: Index,
+    shift: u64,
 }
 
 impl Gap {
@@ -114,26 +133,52 @@ impl Gap {
         let payload = wal.read(Lsn(marker.0)).ok().flatten().unwrap_or_default();
         match Entry::decode(marker, &payload).map(|entry| entry.header) {
             Ok(EntryHeader { kind: EntryKind::NOOP, term: 0, seed, .. }) => {
-                Self { before: Position(seed), marker }
+                Self { before: Position(seed), marker, shift: 0 }
             }
             _ => Self::default(),
         }
     }
 
-    /// Returns the position of the state after the entry `index`.
-    pub(crate) fn position(self, index: Index) -> Position {
-        if index == self.marker { self.before } else { Position(index.0) }
+    /// Returns the shift after the recovery with this number.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn after_recovery(number: u32) -> Self {
+        Self { shift: u64::from(number) * SHIFT_STEP, ..Self::default() }
     }
 
-    /// Reverses [`position`](Self::position).
-    pub(crate) fn index(self, position: Position) -> Index {
-        if position == self.before { self.marker } else { Index(position.0) }
+    /// Applies the shift to a position that is still a log index.
+    pub(crate) fn shifted(self, unshifted: Position) -> Position {
+        Position(unshifted.0 + self.shift)
+    }
+
+    /// Returns the position of the state after the entry `index`.
+    pub(crate) fn position(self, index: Index) -> Position {
+        if index == self.marker { self.before } else { self.shifted(Position(index.0)) }
+    }
+
+    /// Reverses [`position`](Self::position). Returns `None` for a position from before a recovery.
+    pub(crate) fn index(self, position: Position) -> Option<Index> {
+        if position == self.before {
+            return Some(self.marker);
+        }
+        position.0.checked_sub(self.shift).map(Index)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_position_of_any_recovery_leads_back_to_its_index() {
+        for near in [0, 500, 9 * LEN_SPREAD] {
+            for index in [near.max(100) - 100, near, near + 100] {
+                for steps in [0, 1, 150_000] {
+                    let position = Position(index + steps * SHIFT_STEP);
+                    assert_eq!(unshift(position, Index(near)), Index(index));
+                }
+            }
+        }
+    }
 
     #[test]
     fn a_marker_has_a_fixed_encoding() {

@@ -72,6 +72,7 @@ use self::gap::Gap;
 use self::journal::{Journal, PageCache};
 use self::log::Log;
 use self::monitor::Monitor;
+use self::monitor::commits::Timer;
 use self::queue::Queue;
 use self::renewals::{Ahead, Lapsed, Renewals};
 use self::write::binding::Binding;
@@ -480,6 +481,10 @@ impl Store {
     }
 
     pub(crate) fn gap(&self) -> Gap {
+        #[cfg(feature = "replicated")]
+        if let Some(replica) = self.replica() {
+            return Gap::after_recovery(replica.recovery_number());
+        }
         self.gap
     }
 
@@ -560,7 +565,14 @@ impl Store {
     pub(crate) fn commit(&self, write: impl Into<Arc<Write>>) -> Result<Position> {
         let write = write.into();
         let timer = self.monitor.begin_commit(&write);
-        self.monitor.end_commit(timer, self.commit_uncounted(write))
+        self.end_commit(timer, self.commit_uncounted(write))
+    }
+
+    /// Counts the outcome of a commit, and turns its log index into the position that programs see.
+    #[inline]
+    pub(crate) fn end_commit(&self, timer: Timer, outcome: Result<Position>) -> Result<Position> {
+        self.monitor.end_commit(timer, &outcome);
+        outcome.map(|position| self.gap().shifted(position))
     }
 
     fn commit_uncounted(&self, write: Arc<Write>) -> Result<Position> {
@@ -594,7 +606,7 @@ impl Store {
     pub(crate) async fn commit_async(&self, write: impl Into<Arc<Write>>) -> Result<Position> {
         let write = write.into();
         let timer = self.monitor.begin_commit(&write);
-        self.monitor.end_commit(timer, self.commit_uncounted_async(write).await)
+        self.end_commit(timer, self.commit_uncounted_async(write).await)
     }
 
     async fn commit_uncounted_async(&self, write: Arc<Write>) -> Result<Position> {

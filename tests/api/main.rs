@@ -13,6 +13,7 @@ mod damage;
 mod directory;
 mod earlier_versions;
 mod erasure;
+mod feed_positions;
 mod follower;
 mod forming;
 mod full_disk;

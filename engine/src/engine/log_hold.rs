@@ -11,9 +11,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use strandline_wal::{Space, Wal};
+use strandline_wal::{Lsn, Space, Wal};
 
-use crate::{Engine, Index, Tree};
+use crate::{Engine, Error, Index, Result, Tree};
 
 /// The most WAL that is kept for a reader, however large the disk is.
 const HELD_BYTES_MAX: u64 = 4 << 30;
@@ -126,6 +126,46 @@ impl Engine {
         let hold = Arc::new(AtomicU64::new(first.0));
         self.inner.background.holds.lock().of_feeds.push(Arc::clone(&hold));
         LogHold(hold)
+    }
+
+    /// Copies the entries after `after` out of the WAL, up to `last` and to about `len_max` bytes.
+    /// They must be committed. The entries before a problem are returned without an error.
+    ///
+    /// # Errors
+    ///
+    /// [`OutOfRange`](strandline_wal::Error::OutOfRange) if the first was trimmed, or corruption.
+    pub fn read_log(&self, after: Index, last: Index, len_max: usize) -> Result<Vec<Vec<u8>>> {
+        // Each call creates a new reader. An older reader could have buffered uncommitted records,
+        // which a new leader may have replaced since.
+        let mut reader = self.log().reader(Lsn(after.0 + 1));
+        let mut entries = Vec::new();
+        let mut len = 0;
+        while reader.next_lsn().0 <= last.0 && len < len_max {
+            let records = match reader.next_records() {
+                Ok(Some(records)) => records,
+                Ok(None) => break,
+                Err(_) if !entries.is_empty() => break,
+                Err(error) => return Err(error.into()),
+            };
+            for record in records.iter() {
+                let (lsn, record) = record.map_err(|error| Error::Malformed {
+                    what: "log entry",
+                    offset: 0,
+                    reason: error.to_string(),
+                })?;
+                if lsn.0 <= last.0 {
+                    debug_assert_eq!(lsn.0, after.0 + 1 + entries.len() as u64, "none is skipped");
+                    len += record.payload.len();
+                    entries.push(record.payload.to_vec());
+                }
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Returns how many of the latest entries the WAL [retains](crate::EngineOptions::retained_entries).
+    pub fn retained_entries(&self) -> u64 {
+        self.inner.background.retained_entries
     }
 
     /// Returns whether a reader [holds](Engine::hold_log) the WAL.

@@ -12,6 +12,7 @@
 //! | `planner` | repairs and balances the placement of replicas |
 //! | `leaders` | measures round trips, for the choice of leaders |
 //! | `proposals` | proposes to a group that may have no replica on this node |
+//! | `old_entries` | fetches the log that a replica lacks because it began with a snapshot |
 //! | `departure` | warns a node before it is removed |
 //! | `recover` | recovers from the loss of a majority |
 //! | `upkeep` | reports this node's addresses and log positions to its peers |
@@ -23,6 +24,7 @@ mod host;
 pub(crate) mod layout;
 mod leaders;
 mod named;
+mod old_entries;
 mod planner;
 mod proposals;
 mod recover;
@@ -154,6 +156,8 @@ impl Node {
         node.serve(service::PROPOSE, move |_, request| proposals::serve(weak.clone(), request));
         let weak = node.downgrade();
         node.serve(service::RECOVERY, move |_, _| recover::serve(weak.clone()));
+        let weak = node.downgrade();
+        node.serve(service::OLD_ENTRIES, move |_, body| old_entries::serve(weak.clone(), body));
 
         let calls = node.inner.network.calls.clone();
         // Wait for this check, so that a copy of a running node's directory serves no request.

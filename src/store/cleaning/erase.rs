@@ -186,7 +186,8 @@ impl<'a> Call<'a> {
             return Ok(Some(Holder::Replica));
         }
         let holder = if is_trimmed_through(goal) {
-            Holder::ChangeFeed { erased_through: Position(self.engine.log().first().0 - 1) }
+            let trimmed = Position(self.engine.log().first().0 - 1);
+            Holder::ChangeFeed { erased_through: self.store.gap().shifted(trimmed) }
         } else {
             Holder::Backup
         };

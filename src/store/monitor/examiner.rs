@@ -187,7 +187,7 @@ fn of_writes(engine: &Engine, faults: &Faults) -> Option<Problem> {
 }
 
 fn of_mount(engine: &Engine) -> Option<Problem> {
-    let description = format!("a power cut can lose writes: {}", engine.durability_warning()?);
+    let description = engine.durability_warning()?;
     let remedy = "Move the store to a file system that honours syncs, unless its data may be lost.";
     Some(Problem::new(ProblemKind::DiskNotDurable, Severity::Notice, description, remedy))
 }

@@ -36,7 +36,7 @@ use self::examiner::Examiner;
 use super::backups::Backups;
 use super::write::Write;
 use super::write::writer::Writer;
-use crate::{Options, Position, Problem, Result, Severity};
+use crate::{Options, Position, Problem, ProblemKind, Result, Severity};
 
 const TICK: Duration = Duration::from_secs(1);
 
@@ -120,11 +120,10 @@ impl Monitor {
     }
 
     #[inline]
-    pub(crate) fn end_commit(&self, timer: Timer, outcome: Result<Position>) -> Result<Position> {
-        self.shared.commits.end(timer, &outcome);
+    pub(crate) fn end_commit(&self, timer: Timer, outcome: &Result<Position>) {
+        self.shared.commits.end(timer, outcome);
         // The commit may have waited for so long that the job has gone to sleep.
         self.keep_awake();
-        outcome
     }
 
     #[inline]
@@ -222,7 +221,7 @@ impl Shared {
 
         let applied = engine.applied();
         let is_active = std::mem::replace(&mut seen.applied, applied) != applied
-            || engine.log().last().0 > engine.durable().0 && engine.log().failure().is_none()
+            || engine.log().last().0 > engine.durable().0
             || writer.log().is_replicated();
         #[cfg(feature = "backup")]
         let is_active = is_active | self.backups.get().is_some_and(|all| all.review(&writer));
@@ -244,8 +243,11 @@ impl Shared {
             let Problem { kind, node, description, remedy, .. } = problem;
             if problem.severity == Severity::Critical {
                 tracing::error!(dir, problem = %kind, node, remedy, "{description}");
-            } else {
+            } else if problem.severity == Severity::Warning || *kind == ProblemKind::DiskNotDurable
+            {
                 tracing::warn!(dir, problem = %kind, node, remedy, "{description}");
+            } else {
+                tracing::info!(dir, problem = %kind, node, remedy, "{description}");
             }
         }
         for Problem { kind, node, .. } in &before {

@@ -31,13 +31,14 @@ mod sessions;
 mod tests;
 pub(crate) mod window;
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 use strandline_engine as engine;
-use strandline_engine::Entry;
+use strandline_engine::{Entry, Index};
 use strandline_node as node;
 use strandline_node::Refusal;
 use strandline_node::cluster::ChangeError;
@@ -61,12 +62,14 @@ pub(crate) struct ReplicatedLog {
     handler: Arc<HandlerState>,
     /// The proposer's thread. It is `None` once the replica is closed, and in a cluster test.
     thread: Mutex<Option<JoinHandle<()>>>,
+    /// The last result of [`recovery_number`](Self::recovery_number). A fenced node has no map.
+    recovery_number: AtomicU32,
 }
 
 impl ReplicatedLog {
     /// The caller must [run](Proposer::run) the proposer.
     pub(crate) fn new(proposer: Arc<Proposer>, handler: Arc<HandlerState>) -> Self {
-        Self { proposer, handler, thread: Mutex::default() }
+        Self { proposer, handler, thread: Mutex::default(), recovery_number: AtomicU32::new(0) }
     }
 
     pub(crate) fn start(proposer: Arc<Proposer>, handler: Arc<HandlerState>) -> Result<Self> {
@@ -205,6 +208,34 @@ impl ReplicatedLog {
             hash.update([recovery.seed.0, recovery.last].map(u64::to_le_bytes).as_flattened());
         }
         Ok(u64::from_le_bytes(*hash.finalize().first_chunk().expect("a hash has 32 bytes")))
+    }
+
+    /// Returns the number of the latest recovery that has rebuilt this store, or 0. It rises with each.
+    pub(crate) fn recovery_number(&self) -> u32 {
+        let in_map = self.host().real().and_then(|host| {
+            let map = host.node().map()?;
+            Some(map.groups.get(&host.group().id())?.recovery.as_ref()?.seed.generation())
+        });
+        match in_map {
+            Some(number) => self.recovery_number.fetch_max(number, Ordering::Relaxed).max(number),
+            None => self.recovery_number.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Fetches some of the entries after `after`, up to `last`, which precede this replica's log.
+    /// Returns `None` unless `retain_commits` covers them and another replica has the first.
+    pub(crate) fn fetch_retained(&self, after: Index, last: Index) -> Result<Option<Vec<Vec<u8>>>> {
+        let engine = self.host().engine();
+        let is_retained = after.0 >= engine.applied().0.saturating_sub(engine.retained_entries());
+        let host = self.host().real().filter(|_| is_retained && engine.retained_entries() > 0);
+        let Some(host) = host else { return Ok(None) };
+
+        // The state says which of the entries had an effect, so it must include them.
+        let last = last.min(engine.applied());
+        // The requests have their own timeouts.
+        let fetched = host.node().fetch_old_entries(host.group().id(), after, last);
+        let entries = block_on(Duration::MAX, fetched).ok_or(Error::Closed)??;
+        Ok((!entries.is_empty()).then_some(entries))
     }
 
     /// Returns the request in an applied entry, or `None` if the entry had no effect. `position` is

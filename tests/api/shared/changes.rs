@@ -3,12 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Wake, Waker};
+use std::time::Duration;
 
-use strandline::{Change, Db, Error, Position};
+use futures_lite::future::block_on;
+use strandline::{Change, Db, Error, Keyspace, Position, Transaction};
 
-use super::{Place, open};
+use super::{Place, on_other_thread, open};
 use crate::changes::drain;
-use crate::wait_for;
+use crate::commands::{Op, register};
+use crate::{PATIENCE, wait_for};
 
 #[test]
 fn a_feed_reports_every_kind_of_change_and_resumes_after_a_restart() {
@@ -94,4 +97,68 @@ fn a_large_commit_is_one_item_of_a_feed_that_starts_anywhere_before_it() {
         assert_eq!(Vec::from_iter(commits.iter().map(Vec::len)), [5], "from {start}");
         assert!((0..).zip(&commits[0]).all(is_intact), "from {start}");
     }
+}
+
+#[test]
+fn transactions_and_commands_return_the_positions_of_their_commits() {
+    let (place, db) = open();
+    let counters = Vec::from_iter([db.clone()].iter().chain(&place.other_nodes()).map(register));
+    let mut feed = db.changes(db.snapshot().position()).unwrap();
+    let mut next = || feed.next_timeout(PATIENCE).unwrap().unwrap().position;
+
+    let own = db.clone();
+    let put = move |tx: &mut Transaction| tx.put(&own, "key", "");
+    assert_eq!(db.transact_with_position(put.clone()).unwrap().1, next());
+    assert_eq!(block_on(db.transact_with_position_async(put)).unwrap().1, next());
+    assert_eq!(counters[0].execute_with_position(&Op::Add).unwrap().1, next());
+    assert_eq!(block_on(counters[0].execute_with_position_async(&Op::Add)).unwrap().1, next());
+
+    // The first attempt conflicts.
+    let retried = db.transact_with_position(|tx| {
+        if tx.get(&db, "rival")?.is_none() {
+            on_other_thread(|| db.put("rival", ""))?;
+        }
+        tx.put(&db, "key", "")
+    });
+    let [_rival, own] = [next(), next()];
+    assert_eq!(retried.unwrap().1, own);
+}
+
+#[test]
+fn only_the_removal_of_an_expired_key_is_an_expiry() {
+    let (_place, db) = open();
+    let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
+    let mut feed = sessions.changes(db.snapshot().position()).unwrap();
+    sessions.put_with_ttl("deleted", "", Duration::from_secs(3600)).unwrap();
+    sessions.delete("deleted").unwrap();
+    sessions.put_with_ttl("expired", "", Duration::from_millis(1)).unwrap();
+
+    let commits = [(); 4].map(|()| feed.next_timeout(PATIENCE).unwrap().unwrap());
+    assert_eq!(commits.each_ref().map(|commit| commit.is_expiry), [false, false, false, true]);
+    assert!(matches!(&commits[3].changes[..], [Change::Delete { key, .. }] if key == b"expired"));
+}
+
+#[test]
+fn one_feed_decodes_each_keyspace_by_its_own_types_even_if_its_name_is_used_again() {
+    let (_place, db) = open();
+    let old = db.typed_keyspace::<u32, u32>("stock").unwrap();
+    let orders = db.typed_keyspace::<String, bool>("orders").unwrap();
+    let mut feed = db.changes(db.snapshot().position()).unwrap();
+    let mut batch = db.batch();
+    batch.put(&old, 1, 2).unwrap();
+    batch.delete(&orders, "rope").unwrap();
+    batch.commit().unwrap();
+    db.drop_keyspace(&old).unwrap();
+    let new = db.typed_keyspace::<i32, u32>("stock").unwrap();
+    new.put(-1, 3).unwrap();
+
+    let [first, dropped, _, last] = [(); 4].map(|()| feed.next_timeout(PATIENCE).unwrap().unwrap());
+    assert!(matches!(first.changes_in(&old).unwrap()[..], [Change::Put { key: 1, value: 2, .. }]));
+    let deleted = Change::Delete { keyspace: "orders".into(), key: "rope".to_owned() };
+    assert_eq!(first.changes_in(&orders).unwrap(), [deleted]);
+    assert!(matches!(last.changes_in(&new).unwrap()[..], [Change::Put { key: -1, value: 3, .. }]));
+
+    assert!(first.changes_in(&new).unwrap().is_empty());
+    assert!(dropped.changes_in(&old).unwrap().is_empty());
+    assert!(last.changes_in(&old).unwrap().is_empty());
 }

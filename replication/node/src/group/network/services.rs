@@ -44,6 +44,8 @@ pub mod service {
     pub const PREPARATION: u8 = 19;
     /// Reports the state of the backups of an embedded store.
     pub const BACKUP_STATUS: u8 = 20;
+    /// Returns committed entries from the log of one of the receiving node's replicas.
+    pub const OLD_ENTRIES: u8 = 21;
 }
 
 /// The size limit of a request, notification or response in bytes.
