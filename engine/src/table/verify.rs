@@ -233,7 +233,7 @@ impl Table {
                 hashes.all(|hash| filter.may_contain(tail.get(&filter.line(hash)), hash))
             };
             if !tail.sections.filter.as_ref().is_none_or(passes) {
-                return corruption(format!("the filter to contain the key {}", key.escape_ascii()));
+                return corruption("the filter to contain every key".into());
             }
 
             seen.count(&key, cell.index, cell.kind);
