@@ -87,8 +87,8 @@ impl Commit {
     /// [`Db::changes`](crate::Db::changes) can thus follow several typed keyspaces, whose changes
     /// stay together if they were committed together.
     ///
-    /// The handle must be of the same store. It selects its own keyspace, whatever that was called at
-    /// the time. Creating, dropping and renaming a keyspace are left out.
+    /// The handle must be of the same store. It selects its own keyspace, whatever that was called
+    /// at the time. Creating, dropping and renaming a keyspace are left out.
     ///
     /// ```
     /// use strandline::Change;

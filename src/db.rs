@@ -436,8 +436,8 @@ impl Db {
         transact(self.store(), body).map(|(output, _)| output)
     }
 
-    /// Like [`transact`](Db::transact), but also returns the position of the commit. A consumer of the
-    /// [change feed](Db::changes) has seen the transaction once it has reached that position.
+    /// Like [`transact`](Db::transact), but also returns the position of the commit. A consumer of
+    /// the [change feed](Db::changes) has seen the transaction once it has reached that position.
     ///
     /// A transaction that writes nothing gets a position that includes all that it has read.
     ///
@@ -533,8 +533,8 @@ impl Db {
     /// A restored backup, a checkpoint, a local store that becomes replicated and a store that
     /// `Node::recover` has rebuilt each have a new timeline.
     ///
-    /// The change feed refuses the positions of commits that another timeline has lost, so a consumer
-    /// need not compare timelines.
+    /// The change feed refuses the positions of commits that another timeline has lost, so a
+    /// consumer need not compare timelines.
     ///
     /// ```
     /// # let db = strandline::Db::temporary()?;
@@ -621,8 +621,8 @@ impl Db {
     /// # Errors
     ///
     /// [`Error::ChangesTrimmed`] if those commits are no longer in the WAL, or `after` is of a
-    /// commit that a restore has undone, or from before a forced recovery. [`Error::InvalidArgument`]
-    /// if the store has not reached `after`, or is a stale replica.
+    /// commit that a restore has undone, or from before a forced recovery.
+    /// [`Error::InvalidArgument`] if the store has not reached `after`, or is a stale replica.
     pub fn changes(&self, after: Position) -> Result<ChangeFeed> {
         ChangeFeed::new(Arc::clone(self.store()), after, None)
     }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::{Db, Error};
 
-/// What needs attention in a store, as one node sees it. See [`Db::health`].
+/// The problems of a store, as one node sees them. See [`Db::health`].
 ///
 /// It is displayed as one line for each problem, or as `all is well`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub struct Health {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Problem {
-    /// What is wrong.
+    /// The kind of problem.
     pub kind: ProblemKind,
     /// How urgent it is.
     pub severity: Severity,
@@ -45,8 +45,8 @@ pub enum Severity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ProblemKind {
-    /// This handle serves nothing: the store is closed or belongs to the parent process, or its node
-    /// was removed or fenced.
+    /// This handle serves nothing: the store is closed or belongs to the parent process, or its
+    /// node was removed or fenced.
     Stopped,
     /// An error of the disk has stopped writes.
     StorageFailed,
@@ -58,11 +58,13 @@ pub enum ProblemKind {
     DiskLow,
     /// Most syncs take 250 ms or more, or one has taken 3 seconds.
     DiskSlow,
-    /// The store is on a mount that is [known to drop syncs](crate::Statistics::durability_warning).
+    /// The store is on a mount that is [known to drop
+    /// syncs](crate::Statistics::durability_warning).
     DiskNotDurable,
     /// Writers are stopped until flushes or compactions catch up.
     WritesStalled,
-    /// A clock differs by a second or more from the store's time, or was set back in the last minute.
+    /// A clock differs by a second or more from the store's time, or was set back in the last
+    /// minute.
     ClockWrong,
     /// This node knows no leader. After 5 seconds that is critical.
     NoLeader,
@@ -85,8 +87,8 @@ pub enum ProblemKind {
 }
 
 impl Db {
-    /// Says whether all is well with the store on this node. The call waits neither for the disk nor
-    /// for another node, so it suits a health endpoint, also in async code.
+    /// Says whether all is well with the store on this node. The call waits neither for the disk
+    /// nor for another node, so it suits a health endpoint, also in async code.
     ///
     /// A problem is listed for as long as it lasts. The store also logs its beginning and its end
     /// through [`tracing`].

@@ -11,8 +11,8 @@ use strandline_engine::monitoring::metrics::{Label, Samples, Value};
 
 use crate::{Db, Error, Health, Result, Statistics};
 
-/// Returns the [health](Db::health) and the [statistics](Db::statistics) of some stores, in the text
-/// format of Prometheus. Needs the feature `metrics`.
+/// Returns the [health](Db::health) and the [statistics](Db::statistics) of some stores, in the
+/// text format of Prometheus. Needs the feature `metrics`.
 ///
 /// Each sample has the label `store`, with the name that you give here. Of a closed store, only the
 /// health is shown. Like `health`, the call waits neither for the disk nor for another node.

@@ -185,11 +185,13 @@ impl Options {
         self
     }
 
-    /// Makes the store keep its own [backups](crate::backup) in `target`. Needs the feature `backup`.
+    /// Makes the store keep its own [backups](crate::backup) in `target`. Needs the feature
+    /// `backup`.
     ///
     /// The store takes a backup every `retention.every`, counted from the newest one in the target.
     /// In between it archives new commits about every 5 seconds, and once more when it closes. Any
-    /// moment of the last `retention.keep` intervals can be restored, and older backups are deleted.
+    /// moment of the last `retention.keep` intervals can be restored, and older backups are
+    /// deleted.
     ///
     /// If the target fails, the store keeps working, reports that in its [health](Db::health), and
     /// catches up when the target returns. Closing waits for the target for up to 8 seconds.
@@ -215,8 +217,8 @@ impl Options {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// Opening fails with [`Error::InvalidArgument`] if the interval is less than a second, `keep` is
-    /// 0, or the store is read-only or under a crash test or a cluster test.
+    /// Opening fails with [`Error::InvalidArgument`] if the interval is less than a second, `keep`
+    /// is 0, or the store is read-only or under a crash test or a cluster test.
     #[cfg(feature = "backup")]
     pub fn backups(
         mut self,

@@ -250,8 +250,8 @@ impl Node {
     ///
     /// # Change feeds
     ///
-    /// All positions of a rebuilt store jump ahead, and it gets a new [timeline](Db::timeline). Its open
-    /// feeds, and those at a position from before, fail with [`Error::ChangesTrimmed`].
+    /// All positions of a rebuilt store jump ahead, and it gets a new [timeline](Db::timeline). Its
+    /// open feeds, and those at a position from before, fail with [`Error::ChangesTrimmed`].
     pub fn recover(&self, lost: &[u64]) -> Result<Recovery> {
         let lost = lost.iter().copied().map(NodeId).collect();
         let node = self.member()?;

@@ -17,10 +17,10 @@
 //! can resume there. A restored replica has no marker, because it must start with an empty log. A
 //! salvaged store has none either, because it may lack keys.
 //!
-//! `Node::recover` starts a new history too, but its log goes on without a gap. All positions of the
-//! rebuilt store are therefore *shifted*: `position = index + number of the recovery * 2^32`. Every
-//! node takes that number from the cluster map. The feed refuses all positions from before, because
-//! the map does not say which of them an earlier recovery has lost.
+//! `Node::recover` starts a new history too, but its log goes on without a gap. All positions of
+//! the rebuilt store are therefore *shifted*: `position = index + number of the recovery * 2^32`.
+//! Every node takes that number from the cluster map. The feed refuses all positions from before,
+//! because the map does not say which of them an earlier recovery has lost.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -40,9 +40,9 @@ use crate::Position;
 pub(crate) const LEN_MIN: u64 = 1 << 32;
 const LEN_SPREAD: u64 = 1 << 41;
 
-/// The shift for each unit of a recovery's number. It is more than the entries that a log retains or
-/// a recovery loses. The number rises by up to 200,000 each time, so positions stay below 2^53 for
-/// ten recoveries.
+/// The shift for each unit of a recovery's number. It is more than the entries that a log retains
+/// or a recovery loses. The number rises by up to 200,000 each time, so positions stay below 2^53
+/// for ten recoveries.
 pub(crate) const SHIFT_STEP: u64 = 1 << 32;
 
 /// Returns the index of a position that may be shifted. It must be within half a step of `near`.

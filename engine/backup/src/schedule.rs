@@ -128,8 +128,8 @@ impl Schedule {
         age.map_or(Duration::ZERO, |age| retention.every.saturating_sub(age))
     }
 
-    /// Returns whether the newest state can no longer be restored, if a check is due. The check then
-    /// stays due, so a new backup is tried until one succeeds.
+    /// Returns whether the newest state can no longer be restored, if a check is due. The check
+    /// then stays due, so a new backup is tried until one succeeds.
     fn lacks_objects(&mut self, archiver: &Archiver, program: &impl Program) -> Result<bool> {
         if Instant::now() < self.next_check {
             return Ok(false);

@@ -163,7 +163,8 @@ impl Engine {
         Ok(entries)
     }
 
-    /// Returns how many of the latest entries the WAL [retains](crate::EngineOptions::retained_entries).
+    /// Returns how many of the latest entries the WAL
+    /// [retains](crate::EngineOptions::retained_entries).
     pub fn retained_entries(&self) -> u64 {
         self.inner.background.retained_entries
     }

@@ -89,7 +89,8 @@ impl Samples {
 
 #[rustfmt::skip]
 impl Samples {
-    /// Adds the metrics of an engine. Each has the label `store`, which tells it from other engines.
+    /// Adds the metrics of an engine. Each has the label `store`, which tells it from other
+    /// engines.
     pub fn add_engine(&mut self, store: Label<'_>, engine: &Engine) {
         let (engine, log) = engine.stats();
         let mut syncs = Histogram::default();

@@ -1,7 +1,7 @@
 //! The rules by which the library and the server decide that a store needs attention.
 //!
-//! Both report the same conditions at the same thresholds, each in its own words. Nothing here reads
-//! or writes a file, so it also works while the disk hangs.
+//! Both report the same conditions at the same thresholds, each in its own words. Nothing here
+//! reads or writes a file, so it also works while the disk hangs.
 
 mod histogram;
 #[cfg(feature = "metrics")]
@@ -31,8 +31,9 @@ pub fn is_low(free: u64, total: u64, stored: u64) -> bool {
     free < (total / 10).min(stored.max(DISK_FREE_MIN))
 }
 
-/// Returns the time that a sync takes, if the disk is slow. `median_us` is that of the latest syncs,
-/// and `stalled_ms` is the time for which the log has had entries to sync without making progress.
+/// Returns the time that a sync takes, if the disk is slow. `median_us` is that of the latest
+/// syncs, and `stalled_ms` is the time for which the log has had entries to sync without making
+/// progress.
 pub fn slow_sync_ms(median_us: Option<u64>, stalled_ms: u64) -> Option<u64> {
     let median_ms = median_us.map(|us| us / 1000).filter(|ms| *ms >= SLOW_SYNC_MS);
     median_ms.max(Some(stalled_ms).filter(|ms| *ms >= STALLED_MS))

@@ -1,9 +1,9 @@
 //! Keeps the scheduled backups of a store, for `Options::backups`.
 //!
-//! `strandline_backup::schedule` decides what is due, and a `worker` does it in a job of its own, so
-//! that a slow target delays nothing else. The job sleeps until the next backup is due. The store's
-//! monitor wakes it earlier while there are commits to archive, and watches it from outside, because
-//! it may hang without an error.
+//! `strandline_backup::schedule` decides what is due, and a `worker` does it in a job of its own,
+//! so that a slow target delays nothing else. The job sleeps until the next backup is due. The
+//! store's monitor wakes it earlier while there are commits to archive, and watches it from
+//! outside, because it may hang without an error.
 //!
 //! In a replicated store, one node at a time has that duty; see `cluster`.
 
@@ -47,7 +47,7 @@ pub(crate) struct Backups {
     job: Job,
 }
 
-/// What the worker shares with its observers. It has no handle of the store or the node.
+/// The state that the worker shares with its observers. It has no handle of the store or the node.
 struct Shared {
     plan: Plan,
     started: Instant,

@@ -1,7 +1,7 @@
 //! The job that takes a store's backups, archives its log and prunes.
 //!
-//! Each run is one *round*, which does whatever is due. It may take long, and holds no handle of the
-//! store meanwhile, so that the store can close without it.
+//! Each run is one *round*, which does whatever is due. It may take long, and holds no handle of
+//! the store meanwhile, so that the store can close without it.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,8 +38,8 @@ struct Context {
     writer: Weak<Writer>,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// Whether this round has archived all acknowledged writes. A node that cannot confirm its state
-    /// succeeds without that.
+    /// Whether this round has archived all acknowledged writes. A node that cannot confirm its
+    /// state succeeds without that.
     has_archived: AtomicBool,
 }
 
@@ -60,8 +60,8 @@ impl Worker {
             has_archived: AtomicBool::new(false),
         });
 
-        // The archiver must hold the log before the program's first write can cause a trim. After an
-        // error, the first round tries again and reports it.
+        // The archiver must hold the log before the program's first write can cause a trim. After
+        // an error, the first round tries again and reports it.
         let archiver = is_responsible.then(|| context.open_archiver().ok()).flatten();
         Self { context, archiver, schedule, failed: None }
     }

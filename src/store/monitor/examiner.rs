@@ -15,11 +15,11 @@ use super::TICK;
 use crate::store::write::writer::Writer;
 use crate::{Problem, ProblemKind, Severity};
 
-/// How long the median of one second's syncs counts, if no later one ends. A very slow disk finishes
-/// no sync in some seconds.
+/// How long the median of one second's syncs counts, if no later one ends. A very slow disk
+/// finishes no sync in some seconds.
 const MEDIAN_LASTS: Duration = Duration::from_secs(5);
-/// A clock is wrong if it is off by this much. A follower learns its group's time late, so a smaller
-/// difference means nothing.
+/// A clock is wrong if it is off by this much. A follower learns its group's time late, so a
+/// smaller difference means nothing.
 const CLOCK_ERROR_MAX_MS: u64 = 1000;
 /// How long it is reported that the clock was set back.
 const STEP_LASTS: Duration = Duration::from_secs(60);
@@ -35,7 +35,7 @@ pub(super) struct Examiner {
     cluster: super::cluster::ClusterExaminer,
 }
 
-/// What shows only in a series of examinations.
+/// The conditions that show only in a series of examinations.
 struct Trends {
     /// How much longer than by default a write at `Durability::Memory` may wait for its sync.
     extra_sync_delay: Duration,

@@ -4,8 +4,8 @@
 //! `Db::health` makes the same examination on its caller's thread. Some problems, such as a disk
 //! that hangs, show only over time, which is why the job runs even if nobody asks.
 //!
-//! The job of a local store sleeps while the store is idle, and a commit wakes it. That of a replica
-//! never sleeps, because other nodes change its state.
+//! The job of a local store sleeps while the store is idle, and a commit wakes it. That of a
+//! replica never sleeps, because other nodes change its state.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -229,8 +229,8 @@ impl Shared {
         self.log_changes(self.problems(&writer));
         self.log_counters(&writer, seen);
 
-        // A commit may have found the flag set just before it is cleared here. One more run follows,
-        // which sees that commit.
+        // A commit may have found the flag set just before it is cleared here. One more run
+        // follows, which sees that commit.
         let was_awake = self.is_awake.swap(is_active, Ordering::Relaxed);
         if is_active || was_awake { Next::After(TICK) } else { Next::WhenWoken }
     }
@@ -257,7 +257,7 @@ impl Shared {
         }
     }
 
-    /// Logs what can begin and end between two runs.
+    /// Logs the events that can begin and end between two runs.
     fn log_counters(&self, writer: &Writer, seen: &mut Seen) {
         let dir = tracing::field::display(self.dir.display());
         let tree = writer.engine().stats().0;

@@ -210,7 +210,8 @@ impl ReplicatedLog {
         Ok(u64::from_le_bytes(*hash.finalize().first_chunk().expect("a hash has 32 bytes")))
     }
 
-    /// Returns the number of the latest recovery that has rebuilt this store, or 0. It rises with each.
+    /// Returns the number of the latest recovery that has rebuilt this store, or 0. It rises with
+    /// each.
     pub(crate) fn recovery_number(&self) -> u32 {
         let in_map = self.host().real().and_then(|host| {
             let map = host.node().map()?;

@@ -1,9 +1,9 @@
 //! Decides which node takes the scheduled backups of a group.
 //!
-//! One node is responsible for each group: the live node with the oldest replica. That choice rarely
-//! changes, which keeps the incremental uploads small. It needs no consensus, because two nodes that
-//! back up the same group at once do no harm. If the responsible node reports no progress, the next
-//! one takes over until the first has archived again.
+//! One node is responsible for each group: the live node with the oldest replica. That choice
+//! rarely changes, which keeps the incremental uploads small. It needs no consensus, because two
+//! nodes that back up the same group at once do no harm. If the responsible node reports no
+//! progress, the next one takes over until the first has archived again.
 //!
 //! Embedded stores send their reports as notifications of the service `BACKUP_STATUS`. The body is
 //! the JSON array `[group, URL of the target, status]`. The server has a service of its own.

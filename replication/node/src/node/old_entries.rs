@@ -46,8 +46,8 @@ pub(super) async fn serve(
 }
 
 impl Node {
-    /// Asks the other replicas of `group` for the committed entries after `after`, up to `last` and to
-    /// about 1 MiB. Returns none if those that answer lack the first.
+    /// Asks the other replicas of `group` for the committed entries after `after`, up to `last` and
+    /// to about 1 MiB. Returns none if those that answer lack the first.
     ///
     /// # Errors
     ///
