@@ -1,4 +1,4 @@
-//! What the Python package needs beyond the public API. None of it is stable.
+//! Functions that only the Python package needs. None of them is stable.
 //!
 //! A Python program chooses the types of a keyspace at run time, so it names them with strings, and
 //! uses a handle of bytes.

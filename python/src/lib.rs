@@ -46,7 +46,7 @@ mod _native {
     #[pymodule_export]
     use crate::testing::{Disk, crash_test};
     #[pymodule_export]
-    use crate::waiting::{Bell, Call};
+    use crate::waiting::{Call, Notifier};
 
     /// Imports all that later calls need, because an interpreter that is exiting cannot import.
     #[pymodule_init]

@@ -1,4 +1,4 @@
-"""What needs attention in a store, and how to rescue a corrupt one."""
+"""The problems of a store, and the rescue of a corrupt one."""
 
 from __future__ import annotations
 

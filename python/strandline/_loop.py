@@ -1,7 +1,7 @@
 """Awaits the calls of the native part in `asyncio`, without a thread for each.
 
-A call is polled on the thread of the event loop. If it has to wait, it gets a number, which the loop's *bell* reports
-when the call can continue. The bell rings through a socket that the loop watches.
+A call is polled on the thread of the event loop. If it has to wait, it gets a number, which the loop's *notifier*
+reports when the call can continue. The notifier writes to a socket that the loop watches.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from . import _native
 
 _T = TypeVar("_T")
 
-# The bell writes one byte for each group of calls, so this many are never unread.
+# The notifier writes one byte for each group of calls, so this many are never unread.
 _READ_SIZE = 4096
 
 
@@ -31,7 +31,7 @@ class _Waiting:
         self._socket, other = socket.socketpair()
         self._socket.setblocking(False)
         other.setblocking(False)
-        self._bell = _native.Bell(other)
+        self._notifier = _native.Notifier(other)
         self._numbers = itertools.count()
         self._futures: dict[int, asyncio.Future[None]] = {}
         self._receiver: asyncio.Task[None] | None = None
@@ -52,7 +52,7 @@ class _Waiting:
         self._wake()
 
     def _wake(self) -> None:
-        for number in self._bell.take():
+        for number in self._notifier.take():
             future = self._futures.pop(number, None)
             if future is not None and not future.done():
                 future.set_result(None)
@@ -67,7 +67,7 @@ class _Waiting:
     async def wait(self, loop: asyncio.AbstractEventLoop, call: _native.Call[_T]) -> _T:
         number = next(self._numbers)
         try:
-            while (result := call.poll_or_ring(self._bell, number)) is call:
+            while (result := call.poll_or_notify(self._notifier, number)) is call:
                 future = self._futures[number] = loop.create_future()
                 if self._needs_receiver and (self._receiver is None or self._receiver.done()):
                     self._receiver = loop.create_task(self._receive(loop))

@@ -1,4 +1,4 @@
-"""What a type checker must see. mypy checks this file, and nothing runs it.
+"""The types that a type checker must see. mypy checks this file, and nothing runs it.
 
 Each `type: ignore` marks a mistake that must be reported, because strict mode refuses a comment that is not needed.
 """

@@ -1,7 +1,7 @@
 //! The operations on a keyspace, which the blocking classes and those for `asyncio` share.
 //!
 //! An operation first finds its state and checks its arguments, in the caller's thread and task.
-//! What can wait is left to a future that owns all it needs.
+//! Any wait is left to a future that owns all it needs.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ impl Source {
     }
 }
 
-/// What a read needs while it waits.
+/// The keyspace and the state of a read that may wait.
 pub(super) struct Target {
     keyspace: Arc<Keyspace>,
     state: State,

@@ -21,7 +21,7 @@ use crate::errors::{Failure, Result};
 use crate::store::Space;
 use crate::waiting::{Call, wait};
 
-/// What an iterator yields for each pair.
+/// The parts of each pair that an iterator yields.
 #[derive(Clone, Copy)]
 pub(super) enum Shape {
     Pairs,

@@ -1,4 +1,4 @@
-//! What a store reports about itself.
+//! The statistics, the health and the metrics of a store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The native part of `strandline/_loop.py`, which awaits the library's futures in `asyncio`.
 //!
 //! A task polls its [`Call`] on the thread of the event loop. The threads that wake a future must
-//! not wait for the GIL, so they ring the loop's [`Bell`]: they note the number of the call, and
+//! not wait for the GIL, so they use the loop's [`Notifier`]: they note the number of the call, and
 //! write a byte to a socket that the loop watches. Calls that end together share that byte.
 
 use std::io::Write;
@@ -61,9 +61,16 @@ impl Call {
         Self::poll_with(this, Waker::noop())
     }
 
-    /// Like `poll`, but `bell` reports `number` once the call should be polled again.
-    fn poll_or_ring(this: Bound<'_, Self>, bell: &Bell, number: u64) -> Result<Py<PyAny>> {
-        Self::poll_with(this, &Arc::new(Ticket { bell: Arc::clone(&bell.0), number }).into())
+    /// Like `poll`, but `notifier` reports `number` once the call should be polled again.
+    fn poll_or_notify(
+        this: Bound<'_, Self>,
+        notifier: &Notifier,
+        number: u64,
+    ) -> Result<Py<PyAny>> {
+        Self::poll_with(
+            this,
+            &Arc::new(Ticket { notifier: Arc::clone(&notifier.0), number }).into(),
+        )
     }
 
     /// Drops the future now. The traceback of a cancelled task can keep the call alive for long.
@@ -75,16 +82,17 @@ impl Call {
 
 /// Tells an event loop which of its calls can continue.
 #[pyclass(frozen)]
-pub(crate) struct Bell(Arc<Woken>);
+pub(crate) struct Notifier(Arc<Woken>);
 
 struct Woken {
-    /// The library's threads take this lock too, but only briefly. A child of `fork` has new bells.
+    /// The library's threads take this lock too, but only briefly. A child of `fork` has new
+    /// notifiers.
     numbers: Mutex<Vec<u64>>,
     socket: TcpStream,
 }
 
 #[pymethods]
-impl Bell {
+impl Notifier {
     /// Takes over `socket`, which is one end of a `socket.socketpair`.
     #[new]
     #[allow(unsafe_code)]
@@ -107,20 +115,20 @@ impl Bell {
 }
 
 struct Ticket {
-    bell: Arc<Woken>,
+    notifier: Arc<Woken>,
     number: u64,
 }
 
 impl Wake for Ticket {
     fn wake(self: Arc<Self>) {
-        let mut numbers = lock(&self.bell.numbers);
+        let mut numbers = lock(&self.notifier.numbers);
         let is_first = numbers.is_empty();
         numbers.push(self.number);
         drop(numbers);
 
         // This fails only if the loop is gone, or has bytes to read already.
         if is_first {
-            let _ = (&self.bell.socket).write_all(&[0]);
+            let _ = (&self.notifier.socket).write_all(&[0]);
         }
     }
 }
