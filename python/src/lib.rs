@@ -33,8 +33,8 @@ mod _native {
 
     #[pymodule_export]
     use crate::handles::{
-        AsyncRows, Batch, Calls, Cursor, Feed, Handle, LeadershipFeed, Reader, Retries, Rows,
-        Writer,
+        AsyncRows, Batch, Calls, Cursor, Feed, Handle, LeadershipFeed, RawCommit, Reader, Retries,
+        Rows, Writer,
     };
     #[pymodule_export]
     use crate::operating::{

@@ -29,15 +29,35 @@ class Change(NamedTuple):
     expires_at: float | None
 
 
-class Commit(NamedTuple):
-    """The changes of one atomic write. Pass its `position` to `changes` to resume after it."""
-
+class _CommitFields(NamedTuple):
     position: int
     changes: list[Change]
 
 
+class Commit(_CommitFields):
+    """The `changes` of one atomic write. Pass its `position` to `changes` of the store to resume after it."""
+
+    is_expiry = False
+    """Whether the store has made this commit to delete expired keys."""
+
+    _raw: _native.RawCommit | None = None
+
+    def __getstate__(self) -> dict[str, object]:
+        return {"is_expiry": self.is_expiry}
+
+    def changes_in(self, keyspace: _native.Handle[Any, Any]) -> list[Change]:
+        """Returns the changes to the keys of `keyspace`, in its types. One feed can thus follow several keyspaces."""
+        if self._raw is None:
+            raise ValueError("only a commit that comes straight from a feed knows its keyspaces")
+        return [Change(*fields) for fields in self._raw.changes_in(keyspace)]
+
+
 def to_commit(found: _native._Commit) -> Commit:
-    return Commit(found[0], [Change(*fields) for fields in found[1]])
+    position, changes, is_expiry, raw = found
+    commit = Commit(position, [Change(*fields) for fields in changes])
+    commit.is_expiry = is_expiry
+    commit._raw = raw
+    return commit
 
 
 class Feed(Iterator[Commit]):

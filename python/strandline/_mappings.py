@@ -174,7 +174,7 @@ class _Atomic(_native.Handle[K, V], ProcessLocal):
         self._exit(kind is None)
 
     def position(self) -> int:
-        """After the `with` block, returns the position of its commit."""
+        """After the `with` block, or after `transact`, returns the position of its commit."""
         return self._position()
 
 

@@ -15,7 +15,8 @@ _V = TypeVar("_V")
 _Prefix: TypeAlias = _K | tuple[Any, ...]
 _Bound: TypeAlias = _K | tuple[Any, ...] | None
 _Fields: TypeAlias = dict[str, Any]
-_Commit: TypeAlias = tuple[int, list[tuple[str, str, Any, Any, float | None]]]
+_Changes: TypeAlias = list[tuple[str, str, Any, Any, float | None]]
+_Commit: TypeAlias = tuple[int, _Changes, bool, RawCommit]
 _Leadership: TypeAlias = tuple[bool, int | None, int]
 
 class Node:
@@ -129,6 +130,9 @@ class Cursor:
     def seek(self, key: object, is_reverse: bool) -> tuple[Any, Any] | None: ...
     def rewind(self, is_reverse: bool) -> tuple[Any, Any] | None: ...
     def step(self, is_reverse: bool) -> tuple[Any, Any] | None: ...
+
+class RawCommit:
+    def changes_in(self, handle: Handle[Any, Any]) -> _Changes: ...
 
 class Feed:
     def next(self, timeout: float | None) -> _Commit | None: ...

@@ -150,7 +150,7 @@ class _Atomic(_native.Calls[K, V], _mappings.ProcessLocal):
         self._writes.clear()
 
     def position(self) -> int:
-        """After the `async with` block, returns the position of its commit."""
+        """After the `async with` block, or after `transact`, returns the position of its commit."""
         return self._position()
 
 

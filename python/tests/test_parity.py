@@ -72,6 +72,7 @@ EXCEPTIONS = {
     "The argument `sync` of `batch` and `transaction` does that.": ["*::set_durability"],
     "The class of an exception says that.": ["Error::is_retryable"],
     "A `Codec` or a `RustType` has a name of its own.": ["Db::with_type_name"],
+    "The function can return its transaction, which then has a `position`.": ["Db::transact_with_position*"],
     "Python has keyword arguments.": ["Db::options"],
     "Python would take a batch without writes for false.": ["Batch::len", "Batch::is_empty"],
     "`aio.Db.leadership` returns an async iterator.": ["LeadershipFeed::next_async"],

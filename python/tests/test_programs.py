@@ -68,15 +68,16 @@ class Mappings(Case):
         self.assertEqual(db[b"first"], b"a")
 
     def test_threads_lose_no_increment_in_any_kind_of_store(self) -> None:
-        def increment(tx: strandline.Transaction) -> None:
+        def increment(tx: strandline.Transaction) -> strandline.Transaction:
             count = int(tx.get(b"count", b"0"))
             os.stat(".")  # This lets another thread run.
             tx[b"count"] = b"%d" % (count + 1)
+            return tx
 
         for db in (self.open(sync=False), self.open(replicated=lone_node()), strandline.temporary()):
             with ThreadPoolExecutor(8) as threads:
-                list(threads.map(db.transact, 100 * [increment]))
-            self.assertEqual(db[b"count"], b"100")
+                positions = {tx.position() for tx in threads.map(db.transact, 100 * [increment])}
+            self.assertEqual([db[b"count"], len(positions)], [b"100", 100])
 
     def test_a_destructor_may_use_the_store_during_any_call(self) -> None:
         db = self.open(sync=False)

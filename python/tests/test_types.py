@@ -191,6 +191,21 @@ class Values(Case):
         self.assertEqual(dict(stock), {"oars": 2})
         self.assertEqual(feed.poll(60).changes, [("put", "orders", 17, {"item": "oars"}, None)])
 
+    def test_one_feed_follows_keyspaces_of_different_types(self) -> None:
+        db = self.open()
+        stock = db.keyspace("stock", keys=str, values=int, expiring=True)
+        orders = db.keyspace("orders", keys=int, values=JSON)
+        feed = db.changes(db.position())
+        with stock.batch() as batch:
+            batch.put("oars", 2, ttl=0)
+            batch.on(orders)[17] = ["oars"]
+
+        sale, expiry = feed.poll(60), feed.poll(60)
+        self.assertEqual([(one.key, one.value) for one in sale.changes_in(orders)], [(17, ["oars"])])
+        self.assertEqual([(one.kind, one.key) for one in expiry.changes_in(stock)], [("delete", "oars")])
+        self.assertEqual([pickle.loads(pickle.dumps(one)).is_expiry for one in (sale, expiry)], [False, True])
+        self.assertRaisesRegex(ValueError, "another store", sale.changes_in, self.open())
+
     def test_a_feed_does_not_pass_a_commit_that_it_cannot_decode(self) -> None:
         failures = [OSError("the codec is not ready")]
 

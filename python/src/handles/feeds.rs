@@ -2,8 +2,8 @@
 //!
 //! A feed is behind an async lock, because its future borrows it while it waits.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_lock::{Mutex, MutexGuardArc};
@@ -16,7 +16,7 @@ use strandline_disk::platform::fork;
 use super::handle::Handle;
 use crate::codec::Codec;
 use crate::errors::{Failure, Result};
-use crate::store::{Space, Store};
+use crate::store::{Shared, Space, Store};
 use crate::units::{Seconds, timestamp};
 use crate::waiting::{Call, wait_without_gil};
 
@@ -75,6 +75,24 @@ fn fields<'py>(py: Python<'py>, codec: &Codec, change: &Change) -> Result<Fields
     Ok((kind, keyspace.clone(), key, value, None))
 }
 
+/// A commit with its keys and values as bytes.
+#[pyclass(frozen, module = "strandline._native")]
+pub(crate) struct RawCommit {
+    commit: Commit,
+    store: Weak<Shared>,
+}
+
+#[pymethods]
+impl RawCommit {
+    fn changes_in<'py>(&self, py: Python<'py>, handle: &Handle) -> Result<Vec<Fields<'py>>> {
+        if !std::ptr::eq(self.store.as_ptr(), Arc::as_ptr(handle.0.store())) {
+            return Err(Failure::invalid("the keyspace belongs to another store"));
+        }
+        let changes = self.commit.changes_in(&*handle.0.space.keyspace(py)?)?;
+        changes.iter().map(|change| fields(py, handle.0.codec(), change)).collect()
+    }
+}
+
 impl Feed {
     pub(super) fn new(feed: ChangeFeed, space: &Arc<Space>) -> Self {
         Self {
@@ -97,7 +115,8 @@ impl Feed {
         })
     }
 
-    /// Returns what turns the next commit into its position and the fields of its changes.
+    /// Returns what turns the next commit into its position, the fields of its changes, whether
+    /// it is an expiry, and the commit itself.
     fn deliverer(
         &self,
     ) -> impl FnOnce(Python<'_>, MutexGuardArc<Reading>) -> Result<Py<PyAny>> + Send + use<> {
@@ -106,11 +125,14 @@ impl Feed {
         move |py, mut reading| {
             let commit = reading.next.as_ref().expect("the feed was filled");
             let changes = commit.changes.iter().map(|change| fields(py, &space.codec, change));
-            let decoded =
-                (commit.position.0, changes.collect::<Result<Vec<_>>>()?).into_py_any(py)?;
+            let changes = changes.collect::<Result<Vec<_>>>()?;
+
+            let commit = reading.next.take().expect("the feed was filled");
             position.store(commit.position.0, Ordering::Relaxed);
-            reading.next = None;
-            Ok(decoded)
+            let at = commit.position.0;
+            let is_expiry = commit.is_expiry;
+            let raw = RawCommit { commit, store: Arc::downgrade(&space.store) };
+            Ok((at, changes, is_expiry, raw).into_py_any(py)?)
         }
     }
 }

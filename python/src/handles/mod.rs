@@ -24,7 +24,7 @@ mod unit;
 pub(crate) use blocking::{Batch, Reader, Writer};
 pub(crate) use blocks::prepare as prepare_blocks;
 pub(crate) use calls::Calls;
-pub(crate) use feeds::{Feed, LeadershipFeed};
+pub(crate) use feeds::{Feed, LeadershipFeed, RawCommit};
 pub(crate) use handle::Handle;
 pub(crate) use retries::Retries;
 pub(crate) use rows::{AsyncRows, Cursor, Rows};

@@ -9,17 +9,18 @@
 //! - An `asyncio` task must not block, and a thread with a replicated store must notice Ctrl-C.
 //!   Another thread calls it for them, and lends them the transaction of each attempt.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 
 use async_channel::{Receiver, Sender};
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
-use strandline::{Db, Error, Transaction};
+use strandline::{Db, Error, Position, Transaction};
+use strandline_disk::sync::lock;
 
 use super::access::Access;
 use super::blocks;
 use super::handle::Handle;
-use super::unit::{Loan, Writes, commits_by_future};
+use super::unit::{Loan, Unit, Writes, commits_by_future};
 use crate::errors::{Failure, Result};
 use crate::waiting::{Call, wait};
 
@@ -73,12 +74,14 @@ fn in_place<T: Send>(
     let is_exiting = unsafe { pyo3::ffi::Py_IsInitialized() } == 0;
 
     let mut exit = None;
+    let mut last = Weak::new();
     let attempt = |tx: &mut Transaction| {
         if exit.is_some() {
             return Err(Error::Closed.into());
         }
         let with_gil = |py: Python<'_>| {
             let own = access.with_writes(Writes::Transaction(Box::new(take(&db, tx))), true);
+            last = Arc::downgrade(own.unit()?);
             let (ending, output) = blocks::run_body(own.unit()?, || body(py, own.clone()));
             let Writes::Transaction(returned) = ending.writes else { unreachable!("it was lent") };
             *tx = *returned;
@@ -98,8 +101,17 @@ fn in_place<T: Send>(
         Python::try_attach(with_gil).unwrap_or_else(|| Err(Error::Closed.into()))
     };
 
-    let output = py.detach(|| db.transact(attempt));
-    exit.map_or(output, Err)
+    let committed = py.detach(|| db.transact_with_position(attempt));
+    let (output, position) = exit.map_or(committed, Err)?;
+    note_commit(&last, position);
+    Ok(output)
+}
+
+/// Gives the transaction of the last attempt its position, if the program has kept it.
+fn note_commit(last: &Weak<Unit>, position: Position) {
+    if let Some(unit) = last.upgrade() {
+        unit.note_commit(position);
+    }
 }
 
 fn borrowing<T>(
@@ -124,8 +136,9 @@ fn borrowing<T>(
 
 enum Step {
     Attempt(Loan),
-    /// The outcome of the last attempt stands, unless this is an error.
-    End(strandline::Result<()>),
+    /// The outcome of the last attempt stands, unless this is an error. It has a position if it
+    /// has committed.
+    End(strandline::Result<Option<Position>>),
 }
 
 /// The attempts of a `Db::transact` that runs on another thread.
@@ -133,20 +146,25 @@ enum Step {
 pub(crate) struct Retries {
     access: Access,
     steps: Receiver<Step>,
+    last: Arc<Mutex<Weak<Unit>>>,
 }
 
 /// Runs `Db::transact`, and sends each of its transactions away.
 fn lend(db: &Db, steps: &Sender<Step>) {
     // The error is `None` if the borrower's function has raised, or the borrower is gone.
-    let outcome = db.transact(|tx| {
+    let outcome = db.transact_with_position(|tx| {
         let (loan, returned) = Loan::new(take(db, tx));
         drop(steps.try_send(Step::Attempt(loan)));
         let (lent, commits) = returned.recv_blocking().expect("a loan always returns");
         *tx = *lent;
         if commits { Ok(()) } else { Err(None) }
     });
-    let _ = steps
-        .try_send(Step::End(outcome.or_else(|error: Option<Error>| error.map_or(Ok(()), Err))));
+    let end = match outcome {
+        Ok(((), position)) => Ok(Some(position)),
+        Err(None) => Ok(None),
+        Err(Some(error)) => Err(error),
+    };
+    let _ = steps.try_send(Step::End(end));
 }
 
 impl Retries {
@@ -167,7 +185,7 @@ impl Retries {
                 drop(permit);
             };
             thread.spawn(run).map_err(PyErr::from)?;
-            Ok(Self { access, steps })
+            Ok(Self { access, steps, last: Arc::default() })
         })
     }
 
@@ -176,10 +194,20 @@ impl Retries {
     fn next_attempt(&self) -> impl Future<Output = Result<Option<Access>>> + Send + use<> {
         let steps = self.steps.clone();
         let access = self.access.clone();
+        let last = Arc::clone(&self.last);
         async move {
             match steps.recv().await.map_err(|_| Error::Unknown)? {
-                Step::Attempt(loan) => Ok(Some(access.with_writes(Writes::Lent(loan), true))),
-                Step::End(outcome) => Ok(outcome.map(|()| None)?),
+                Step::Attempt(loan) => {
+                    let tx = access.with_writes(Writes::Lent(loan), true);
+                    *lock(&last) = Arc::downgrade(tx.unit()?);
+                    Ok(Some(tx))
+                }
+                Step::End(outcome) => {
+                    if let Some(position) = outcome? {
+                        note_commit(&lock(&last), position);
+                    }
+                    Ok(None)
+                }
             }
         }
     }

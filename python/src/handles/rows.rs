@@ -44,9 +44,11 @@ impl<'a, 'py> FromPyObject<'a, 'py> for Shape {
     }
 }
 
+type Sizes = Pin<Box<dyn Stream<Item = strandline::Result<(Vec<u8>, usize)>> + Send>>;
+
 enum Scan {
     WithValues(Box<AsyncIter>),
-    WithoutValues(Pin<Box<dyn Stream<Item = strandline::Result<(Vec<u8>, usize)>> + Send>>),
+    WithoutValues(Sizes),
 }
 
 /// The parts of a pair that an iterator needs, before they are decoded.

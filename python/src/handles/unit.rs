@@ -234,6 +234,10 @@ impl Unit {
         Ok(Ending { unit: Arc::clone(self), writes, size: state.size, is_whole: !state.has_failed })
     }
 
+    pub(super) fn note_commit(&self, position: Position) {
+        lock(&self.state).position = Some(position);
+    }
+
     /// Returns the position of the commit, once that has succeeded.
     pub(super) fn position(&self) -> Option<Position> {
         lock(&self.state).position
@@ -304,7 +308,7 @@ impl Ending {
             }
             Writes::Ingestion(_) => return Err(Failure::invalid("an ingestion cannot be awaited")),
         };
-        lock(&self.unit.state).position = Some(position);
+        self.unit.note_commit(position);
         Ok(())
     }
 
@@ -319,7 +323,7 @@ impl Ending {
             })?,
             _ => return wait(py, self.commit_async()),
         };
-        lock(&self.unit.state).position = Some(position);
+        self.unit.note_commit(position);
         Ok(())
     }
 
