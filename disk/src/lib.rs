@@ -266,6 +266,12 @@ pub trait File: Any + Send + Sync + fmt::Debug {
     /// Sets the length to `len` bytes and reserves the blocks if the file system can. The new
     /// contents are unspecified. A full disk may be reported here or by a later write.
     fn allocate(&self, len: u64) -> Result<()>;
+    /// Like [`allocate`](File::allocate) for an empty [log](OpenMode::CreateLog) file, but only if
+    /// the blocks are then certainly reserved and read as zeros. Returns whether it has done so. The
+    /// default suits files that cannot promise that.
+    fn reserve_zeros(&self, _len: u64) -> Result<bool> {
+        Ok(false)
+    }
     /// Fails with [`Error::Vanished`] if the path of a [log](OpenMode::Log) file no longer leads to
     /// it. The default suits files that cannot tell.
     fn check_path(&self) -> Result<()> {

@@ -212,11 +212,12 @@ impl Reserve {
         if !self.is_full() {
             self.expect_growth(len);
         }
+        let is_full = self.is_full.load(Ordering::Relaxed);
 
         // The write that fills the disk may be larger than the surplus, but it must leave half of
         // the required space that is not lent.
         let kept = || self.required().saturating_sub(self.lent.load(Ordering::Relaxed)) / 2;
-        let is_admitted = !self.is_full() && len <= self.spare().saturating_sub(kept());
+        let is_admitted = !is_full && len <= self.spare().saturating_sub(kept());
         if is_admitted && self.is_lending() && self.surplus() == 0 {
             self.borrowed.fetch_add(len, Ordering::Relaxed);
         }
@@ -715,6 +716,10 @@ impl File for ReservedFile {
 
     fn allocate(&self, len: u64) -> Result<()> {
         self.reserve.retry(len, || self.inner.allocate(len))
+    }
+
+    fn reserve_zeros(&self, len: u64) -> Result<bool> {
+        self.reserve.retry(len, || self.inner.reserve_zeros(len))
     }
 
     fn check_path(&self) -> Result<()> {

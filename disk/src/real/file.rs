@@ -229,6 +229,18 @@ impl RealFile {
         })
     }
 
+    /// Reserves the first `len` bytes. Returns false if the file system cannot do that.
+    fn fallocate(&self, len: u64) -> Result<bool> {
+        loop {
+            match platform::fallocate(&self.file, len) {
+                Ok(()) => return Ok(true),
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(false),
+                Err(error) => return Err(io_error("allocate", &self.path, len, error)),
+            }
+        }
+    }
+
     fn check_aligned(&self, offset: u64, len: usize) -> Result<()> {
         let alignment = u64::try_from(self.alignment()).expect("an alignment fits a u64");
         if offset.is_multiple_of(alignment) && len.is_multiple_of(self.alignment()) {
@@ -398,14 +410,14 @@ impl File for RealFile {
         if len == 0 {
             return Ok(());
         }
-        loop {
-            match platform::fallocate(&self.file, len) {
-                Ok(()) => return Ok(()),
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                // The file system cannot reserve blocks, so a later write will report a full disk.
-                Err(error) if error.kind() == ErrorKind::Unsupported => return set_len(),
-                Err(error) => return Err(io_error("allocate", &self.path, len, error)),
-            }
-        }
+        // If the file system cannot reserve blocks, a later write will report a full disk.
+        if self.fallocate(len)? { Ok(()) } else { set_len() }
+    }
+
+    fn reserve_zeros(&self, len: u64) -> Result<bool> {
+        let _operation = self.begin("allocate");
+        // Only Linux has direct files, and its `fallocate` promises zeros. A file system without
+        // direct I/O, such as a remote one, is less likely to keep that promise across a crash.
+        Ok(self.direct && self.fallocate(len)?)
     }
 }

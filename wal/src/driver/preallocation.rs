@@ -15,12 +15,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, TryLockError};
 use std::time::Duration;
 
-use strandline_disk::{DurableWrite, canary, finish_removals, remove_name, write_now};
+use strandline_disk::{
+    DurableWrite, canary, finish_removals, parallel_map, remove_name, write_now,
+};
 
 use super::waiters::WakeReason;
 use super::{Shared, lock};
 use crate::format::segment::{Segment, SegmentHeader, SegmentId, unfinished};
-use crate::segments::create::{Pace, create_segment, unthrottled};
+use crate::segments::create::{Pace, Zeros, create_segment, create_segment_with, unthrottled};
 use crate::sync::{Mutex, MutexGuard};
 use crate::write::{Append, Refused};
 use crate::{Error, Lsn, Result};
@@ -315,8 +317,8 @@ impl Shared {
         result
     }
 
-    /// Recycles or removes released segments and creates at most one new segment. Returns whether
-    /// more work remains.
+    /// Recycles or removes released segments and creates the [next](Self::create_segments) one.
+    /// Returns whether more work remains.
     pub(super) fn preallocate_one(&self, pace: Pace<'_>) -> Result<bool> {
         self.preallocate_locked(&mut lock(&self.preallocator.files), pace)
     }
@@ -375,26 +377,30 @@ impl Shared {
         self.remove_files(&mut files.removable)?;
         let Some(len) = self.next_segment_size() else { return Ok(false) };
 
-        let log_id = self.lock().core.segments().active().header.log_id;
-        let id = SegmentId(files.next_id);
-        files.next_id += 1;
-        let created = create_segment(&*self.disk, &self.dir, id, len, log_id, pace);
+        let created = self.create_segments(files, len, pace);
         if let Some(reserve) = self.disk.reserve() {
             reserve.measure();
         }
 
         let now = self.disk.now();
         let mut state = self.lock();
-        if created.is_ok() {
-            state.core.count_preallocation(len);
+        let mut failure = None;
+        for created in created {
+            match created {
+                Ok((segment, zeros)) => {
+                    state.core.count_preallocation(if zeros == Zeros::Written { len } else { 0 });
+                    state.core.pool_mut().add(segment);
+                }
+                Err(error) => failure = failure.or(Some(error)),
+            }
         }
 
         let pool = state.core.pool_mut();
-        match created {
-            Ok(segment) => pool.add(segment),
-            Err(error) if pool.creation_failed(now, len, error.is_full()) => return Err(error),
+        match failure {
+            None => {}
+            Some(error) if pool.creation_failed(now, len, error.is_full()) => return Err(error),
             // Only an optional resize has lacked space. The next call continues at the old size.
-            Err(_) => return Ok(true),
+            Some(_) => return Ok(true),
         }
 
         // During a resize, segments of the new size are *staged* until there are enough of them.
@@ -402,6 +408,33 @@ impl Shared {
         let is_staged = pool.staged_size().is_some();
         drop(state);
         Ok(is_staged || self.next_segment_size().is_some())
+    }
+
+    /// Creates the next segment, of `len` bytes. If an append waits for a resize, all segments of
+    /// that are created at once, so that they share the commits of the file system's journal.
+    fn create_segments(
+        &self,
+        files: &mut Files,
+        len: u64,
+        pace: Pace<'_>,
+    ) -> Vec<Result<(Segment, Zeros)>> {
+        let state = self.lock();
+        let log_id = state.core.segments().active().header.log_id;
+        let pool = state.core.pool();
+        let zeros = if pool.expects_large_groups() { Zeros::Reserved } else { Zeros::Written };
+        // A log without a worker starts no threads.
+        let count = if state.worker.is_running() { pool.required_count(len).max(1) } else { 1 };
+        drop(state);
+
+        let ids = Vec::from_iter((files.next_id..).take(count).map(SegmentId));
+        files.next_id += count as u64;
+        let create = |id, pace: Pace<'_>| {
+            create_segment_with(&*self.disk, &self.dir, (id, len), log_id, zeros, pace)
+        };
+        match ids[..] {
+            [id] => vec![create(id, pace)],
+            _ => parallel_map(&ids, count, |id| create(*id, &mut unthrottled)),
+        }
     }
 
     /// Keeps other threads from creating and removing segment files.

@@ -1,7 +1,7 @@
 //! The background worker of a log, which is a job on the [pool](strandline_disk::pool). It
 //! preallocates segments, writes footers, writes a marker when the log becomes idle, and frees the
 //! memory and disk space of an idle log. The pool calls it for one *slice* at a time. A slice
-//! creates at most one segment, so that other logs get their turns.
+//! creates one segment, or the two of a resize, so that other logs get their turns.
 //!
 //! The worker sleeps until its log notifies it. It sets a timer only while the log needs a marker
 //! or has memory or disk space to give back.

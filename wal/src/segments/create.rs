@@ -4,6 +4,10 @@
 //! still cost a journal commit in the file system. Every byte is therefore written once here, away
 //! from the commit path. This is also the only place where the log can find the disk full.
 //!
+//! A log that writes large groups is the exception. That journal commit then costs less than the
+//! zeros, which would double its writes. Its new segments are therefore only reserved, where the
+//! file system can promise that they read as zeros.
+//!
 //! The driver calls `create_segment` to keep segments ready for appends, and recovery calls it for
 //! a new log. Repairs use `fill` for their replacement files.
 
@@ -26,6 +30,14 @@ pub(crate) fn unthrottled(_left: u64) -> Result<()> {
     Ok(())
 }
 
+/// How a new segment gets its zeros.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Zeros {
+    Written,
+    /// They are written only if the file cannot [reserve](File::reserve_zeros) them.
+    Reserved,
+}
+
 /// Creates the free segment `id` of `len` bytes. Its content and name are durable on return.
 ///
 /// The file has the extension [`UNFINISHED`] until it is complete, so recovery never has to examine
@@ -38,6 +50,18 @@ pub(crate) fn create_segment(
     log_id: u64,
     pace: Pace<'_>,
 ) -> Result<Segment> {
+    Ok(create_segment_with(disk, dir, (id, len), log_id, Zeros::Written, pace)?.0)
+}
+
+/// Like [`create_segment`], with a choice of `zeros`. Also returns how the file has got them.
+pub(crate) fn create_segment_with(
+    disk: &dyn Disk,
+    dir: &Path,
+    (id, len): (SegmentId, u64),
+    log_id: u64,
+    zeros: Zeros,
+    pace: Pace<'_>,
+) -> Result<(Segment, Zeros)> {
     let path = dir.join(id.file_name());
     // Ids are never reused, so the file should not exist. If it does, the rename below would
     // silently destroy it.
@@ -61,11 +85,17 @@ pub(crate) fn create_segment(
     let created = allocated.and_then(|()| {
         // Without `fallocate`, only the writes find the disk full. Each attempt writes every byte
         // again, so it does not depend on an earlier sync.
-        let mut write = || write_free_segment(&*file, len, log_id, is_buffered, &mut *pace);
-        match disk.reserve() {
+        let mut write = || {
+            if zeros == Zeros::Reserved && file.reserve_zeros(len)? {
+                return finish_free_segment(&*file, len, log_id).map(|()| Zeros::Reserved);
+            }
+            write_free_segment(&*file, len, log_id, is_buffered, &mut *pace)
+                .map(|()| Zeros::Written)
+        };
+        let zeros = match disk.reserve() {
             Some(reserve) => reserve.retry(len, write)?,
             None => write()?,
-        }
+        };
 
         // The content is synced by now, so a crash cannot leave a partial file under the final
         // name.
@@ -79,7 +109,7 @@ pub(crate) fn create_segment(
             flush_name(disk, &path)?;
             disk.sync_dir(dir)?;
         }
-        Ok(Segment { id, path: path.clone(), file, len })
+        Ok((Segment { id, path: path.clone(), file, len }, zeros))
     });
 
     if created.is_err() {
@@ -128,7 +158,11 @@ fn write_free_segment(
         file.write_at(&zeros[..slice], offset)?;
         offset += u64::try_from(slice).expect("a slice is small");
     }
+    finish_free_segment(file, len, log_id)
+}
 
+/// Writes the header of a free segment, and syncs the file.
+fn finish_free_segment(file: &dyn File, len: u64, log_id: u64) -> Result<()> {
     let header = SegmentHeader { log_id, len, ..SegmentHeader::default() };
     file.write_at(&header.encode(), 0)?;
     file.sync()

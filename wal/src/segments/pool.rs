@@ -148,6 +148,12 @@ impl SegmentPool {
         self.is_deferred = is_deferred;
     }
 
+    /// How many segments of `len` bytes are missing for a resize that an append waits for.
+    pub(crate) fn required_count(&self, len: u64) -> usize {
+        let is_required = self.sizer.is_required() && len == self.sizer.target();
+        if is_required { STAGED_COUNT.saturating_sub(self.staged.len()) } else { 0 }
+    }
+
     /// The bytes that must be created after the next segment before that segment becomes usable.
     pub(crate) fn bytes_after_next(&self) -> u64 {
         let is_first_staged = self.is_resizing() && self.staged.is_empty();
@@ -309,6 +315,11 @@ impl SegmentPool {
     /// Counts `bytes` written to the log towards the write rate.
     pub(crate) fn record_write(&mut self, now: Duration, bytes: u64) {
         self.sizer.record_write(now, bytes);
+    }
+
+    /// See [`SegmentSizer::expects_large_groups`].
+    pub(crate) fn expects_large_groups(&self) -> bool {
+        self.sizer.expects_large_groups()
     }
 
     /// Reconsiders the segment size for a log with `sealed` sealed segments.

@@ -51,6 +51,12 @@ const SPARE_DIVISOR: u64 = 32;
 /// The free segments of a busy log may take `spare disk space / BUSY_POOL_DIVISOR` bytes.
 const BUSY_POOL_DIVISOR: u64 = 8;
 
+/// From this length on, writing as many zeros takes about as long as a commit of the file system's
+/// journal, or longer.
+const LARGE_GROUP_LEN: u64 = 256 << 10;
+/// The average length of groups covers about this many of them.
+const AVERAGED_GROUPS: u64 = 4;
+
 /// The current segment size, and the size that the log is moving to.
 #[derive(Debug)]
 pub(super) struct SegmentSizer {
@@ -63,6 +69,8 @@ pub(super) struct SegmentSizer {
     is_required: bool,
     window_start: Duration,
     window_bytes: u64,
+    /// A moving average of the length of groups, in bytes.
+    group_len: u64,
     /// The last time at which the log was not idle.
     busy_at: Duration,
     /// No optional resize starts before this time.
@@ -85,6 +93,7 @@ impl SegmentSizer {
             is_required: false,
             window_start: now,
             window_bytes: 0,
+            group_len: 0,
             busy_at: now,
             paused_until: now,
             spare: u64::MAX,
@@ -98,6 +107,10 @@ impl SegmentSizer {
 
     pub(super) fn target(&self) -> u64 {
         self.target
+    }
+
+    pub(super) fn is_required(&self) -> bool {
+        self.is_required
     }
 
     pub(super) fn is_fixed(&self) -> bool {
@@ -120,13 +133,19 @@ impl SegmentSizer {
         self.size / 2 > self.spare / SPARE_DIVISOR
     }
 
-    /// Counts `bytes` written to the log.
+    /// Whether the latest groups were large, or an append is too large for the present segments.
+    pub(super) fn expects_large_groups(&self) -> bool {
+        self.is_required || self.group_len >= LARGE_GROUP_LEN
+    }
+
+    /// Counts a group of `bytes` that is written to the log.
     pub(super) fn record_write(&mut self, now: Duration, bytes: u64) {
         if now.saturating_sub(self.window_start) > WINDOW {
             self.window_start = now;
             self.window_bytes = 0;
         }
         self.window_bytes += bytes;
+        self.group_len = (self.group_len * (AVERAGED_GROUPS - 1) + bytes) / AVERAGED_GROUPS;
         // A write of at least an eighth of a segment is taken to be the append that needed this
         // size.
         self.is_promised &= bytes < self.size / GROWTH / 2;
@@ -277,6 +296,20 @@ mod tests {
         sizer.record_write(now, 2 << 20);
         sizer.update(now, 0);
         assert_eq!(sizer.target(), 1 << 20);
+    }
+
+    #[test]
+    fn a_few_small_groups_end_the_expectation_of_large_ones() {
+        let mut sizer = SegmentSizer::new(BOUNDS, BOUNDS.0, Duration::ZERO);
+        let mut expects_after = |count, len| {
+            for _ in 0..count {
+                sizer.record_write(Duration::ZERO, len);
+            }
+            sizer.expects_large_groups()
+        };
+        assert!(!expects_after(1000, 64 << 10));
+        assert!(expects_after(4, 1 << 20));
+        assert!(!expects_after(8, 4 << 10));
     }
 
     #[test]

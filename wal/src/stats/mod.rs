@@ -34,7 +34,7 @@ pub struct Stats {
     pub device_bytes: u64,
     /// Bytes of records, including their headers.
     pub payload_bytes: u64,
-    /// Bytes of new segments, which are filled with zeros before they are used.
+    /// Bytes of zeros that were written to new segments.
     pub preallocated_bytes: u64,
     /// The time for which appends were blocked until a segment was ready or earlier records were
     /// written, added up over all threads.

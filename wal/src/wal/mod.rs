@@ -14,9 +14,9 @@ use strandline_disk::{ALIGNMENT_MAX, Buffer, Disk, RealDisk, SyncMethod, canary}
 
 use crate::driver::Shared;
 use crate::format::frame::GROUP_HEADER_LEN;
-use crate::format::group::{FramedRecord, PendingGroup};
+use crate::format::group::PendingGroup;
 use crate::format::record::{self, Kind, Record};
-use crate::write::{Append, Atomicity};
+use crate::write::{Append, Atomicity, FramedRecords};
 use crate::{
     Corruption, DurableHook, Error, Iter, Lsn, Options, Reader, Recovery, Repaired, Result, Scrub,
     Stats, TailIter, repair,
@@ -143,8 +143,7 @@ impl Wal {
         let is_kept_together = is_batch && !canary!("wal/batch-spans-groups");
         let together = if is_kept_together { payloads.len().max(1) } else { 1 };
         if !limits.is_whole(len, together < payloads.len()) {
-            let framed = payloads.iter().map(|payload| FramedRecord::new(Kind::ENTRY, payload));
-            return Ok(Append::Shared { records: framed.collect(), together });
+            return Ok(Append::Shared { records: FramedRecords::of(payloads), together });
         }
 
         // A large append gets a group of its own. It is built here, so that other threads do not

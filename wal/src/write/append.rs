@@ -7,6 +7,7 @@
 
 use crate::format::frame::GROUP_HEADER_LEN;
 use crate::format::group::{FramedRecord, PendingGroup};
+use crate::format::record::Kind;
 use crate::format::segment::segment_capacity;
 use crate::{Error, Options};
 
@@ -33,13 +34,40 @@ pub(crate) enum Atomicity {
 pub(crate) enum Append<'a> {
     /// Small records that share a group with other appends. They are copied under the log's lock.
     Shared {
-        records: Vec<FramedRecord<'a>>,
+        records: FramedRecords<'a>,
         /// How many consecutive records must stay in one group.
         together: usize,
     },
     /// Records large enough for a group of their own, which is built before the lock is taken. It
     /// is `None` once the log has accepted the group.
     Whole(Option<PendingGroup>),
+}
+
+/// A list of records. Most appends have one, and then allocate nothing.
+pub(crate) enum FramedRecords<'a> {
+    One(FramedRecord<'a>),
+    Many(Vec<FramedRecord<'a>>),
+}
+
+impl<'a> FramedRecords<'a> {
+    pub(crate) fn of(payloads: &[&'a [u8]]) -> Self {
+        let frame = |payload: &&'a [u8]| FramedRecord::new(Kind::ENTRY, payload);
+        match payloads {
+            [payload] => Self::One(frame(payload)),
+            _ => Self::Many(payloads.iter().map(frame).collect()),
+        }
+    }
+}
+
+impl<'a> std::ops::Deref for FramedRecords<'a> {
+    type Target = [FramedRecord<'a>];
+
+    fn deref(&self) -> &Self::Target {
+        match self {
+            Self::One(record) => std::slice::from_ref(record),
+            Self::Many(records) => records,
+        }
+    }
 }
 
 impl Append<'_> {

@@ -23,4 +23,4 @@ mod plan;
 mod retry;
 
 pub(crate) use self::core::Core;
-pub(crate) use append::{Append, AppendLimits, Atomicity, Refused};
+pub(crate) use append::{Append, AppendLimits, Atomicity, FramedRecords, Refused};

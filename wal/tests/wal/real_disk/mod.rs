@@ -6,6 +6,7 @@ mod event_loop;
 mod files;
 #[cfg(target_os = "linux")]
 mod full_disk;
+mod large_groups;
 // The crate `strandline-disk` tests the access lists of Windows.
 #[cfg(unix)]
 mod permissions;
