@@ -255,6 +255,7 @@ impl Ingestion {
 
         let sink = sink.map_or_else(|| Sink::new(&self.db), Ok);
         let filled = sink.and_then(|mut sink| sink.add(&self.db, &batch).map(|()| sink));
+        self.batch.reuse(batch);
 
         // A staged batch with an unknown outcome is harmless, because the final entry is never
         // proposed. The ingestion as a whole is therefore known to have failed.
@@ -364,23 +365,22 @@ impl LastWrite {
 impl Target {
     /// Extends the ranges to the rows of `op`.
     fn cover(&mut self, op: &Op<'_>) {
-        let bounds = match op.kind {
-            OpKind::DeleteRange { end } => {
-                Bounds { start: op.key.to_vec(), end: end.map(<[u8]>::to_vec) }
-            }
-            _ => Bounds::of_key(op.key),
-        };
-
         let is_index = self.layout.expires() && split_index_key(op.key).is_some();
         let range = if is_index { &mut self.indexed } else { &mut self.changed };
-        match range {
-            Some(range) => {
-                range.extend_to(bounds.end.as_deref());
-                if bounds.start < range.start {
-                    range.start = bounds.start;
-                }
+        let start = || Bounds { start: op.key.to_vec(), end: Some(Vec::new()) };
+        let range = range.get_or_insert_with(start);
+
+        // The bounds keep their memory, because ascending keys move the end every time.
+        if op.key < &range.start[..] {
+            op.key.clone_into(&mut range.start);
+        }
+        match (op.kind, &mut range.end) {
+            (OpKind::DeleteRange { end }, _) => range.extend_to(end),
+            (_, Some(end)) if &end[..] <= op.key => {
+                op.key.clone_into(end);
+                end.push(0);
             }
-            None => *range = Some(bounds),
+            _ => {}
         }
     }
 }

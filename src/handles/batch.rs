@@ -315,6 +315,13 @@ impl Batch {
         (std::mem::take(&mut self.ops), std::mem::take(&mut self.orphans_in))
     }
 
+    /// Takes back the memory of the operations that were just [taken](Self::take).
+    pub(crate) fn reuse(&mut self, mut ops: engine::Batch) {
+        assert!(self.ops.is_empty(), "no operation is dropped");
+        ops.clear();
+        self.ops = ops;
+    }
+
     /// Returns the bindings of all handles that were used, also before a [`take`](Self::take).
     pub(crate) fn bindings(&self) -> &Bindings {
         &self.bindings

@@ -83,6 +83,27 @@ fn sorted_data_is_written_once_however_its_keyspaces_are_interleaved() {
 }
 
 #[test]
+fn a_run_that_several_threads_write_has_every_pair_once() {
+    const COUNT: u32 = 1100;
+    let db = Db::temporary().unwrap();
+    let keyspaces = ["first", "second", "third"].map(|name| db.keyspace(name).unwrap());
+    let value_of = |number: u32| number.to_le_bytes().repeat(700);
+
+    let mut ingestion = db.ingest();
+    for number in 0..COUNT {
+        for keyspace in &keyspaces {
+            ingestion.put(keyspace, format!("{number:04}"), value_of(number)).unwrap();
+        }
+    }
+    ingestion.commit().unwrap();
+
+    for keyspace in keyspaces {
+        let values = keyspace.iter().map(|pair| pair.unwrap().1.to_vec());
+        assert!(values.eq((0..COUNT).map(value_of)), "{keyspace:?}");
+    }
+}
+
+#[test]
 fn the_last_operation_on_a_key_wins_in_any_order() {
     let db = open(&SimulatedDisk::new(1), 12 << 10).unwrap();
     let mut random = Random::new(1);

@@ -18,6 +18,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use strandline_disk::parallel_map;
+
 use super::merge_cursor::MergeCursor;
 use super::output::{OutputWriter, Storage};
 use crate::manifest::edit::Edit;
@@ -30,6 +32,9 @@ use crate::{Batch, Index, KeyspaceId, Op, OpKind, Result};
 
 /// The most runs in one merge, which bounds its buffers.
 const MERGED_RUNS_MAX: usize = 32;
+
+/// A thread gets at least this many bytes of a run, so that its tables are not tiny.
+const SHARE_LEN_MIN: usize = 4 << 20;
 
 /// A *stream* is a range of keys of one keyspace that arrived in ascending order. If a run has more
 /// streams than this, only the large ones get tables of their own.
@@ -100,6 +105,8 @@ pub(crate) struct Sorter {
     /// The memory at which a run is written, and the size at which a table ends, in bytes.
     run_size: usize,
     table_size: u64,
+    /// The most threads that write a run.
+    threads: usize,
     buffer: Vec<u8>,
     items: Vec<Item>,
     /// The buffer for a full key.
@@ -117,12 +124,14 @@ impl Sorter {
         cache: Arc<BlockCache>,
         run_size: usize,
         table_size: u64,
+        threads: usize,
     ) -> Self {
         Self {
             storage,
             cache,
             run_size,
             table_size,
+            threads,
             buffer: Vec::new(),
             items: Vec::new(),
             key: Vec::new(),
@@ -156,7 +165,7 @@ impl Sorter {
     }
 
     fn write_run(&mut self) -> Result<()> {
-        let buffer = std::mem::take(&mut self.buffer);
+        let mut buffer = std::mem::take(&mut self.buffer);
         let mut items = std::mem::take(&mut self.items);
         let key = |item: &Item| item.cell(&buffer).key;
         // The sort must be stable, so that the last operation on a key is the one that is kept.
@@ -169,37 +178,50 @@ impl Sorter {
             is_same
         });
 
+        // Compressing takes most of the time, so several threads each write a range of the keys.
+        let threads = (buffer.len() / SHARE_LEN_MIN).clamp(1, self.threads);
+        let shares = share(divide(&items, &buffer), items.len().div_ceil(threads));
         self.runs += 1;
-        self.write(Index(self.runs), |output| {
-            for part in divide(&items, &buffer) {
-                for item in part {
-                    output.add(item.cell(&buffer))?;
+        let run = Index(self.runs);
+
+        let guard = self.storage.lock_for_changes()?;
+        let written = parallel_map(&shares, threads, |parts| {
+            write_tables(&self.storage, self.table_size, |output| {
+                for part in parts {
+                    for item in *part {
+                        output.add(item.cell(&buffer))?;
+                    }
+                    output.finish_table()?;
                 }
-                output.finish_table()?;
-            }
-            Ok(())
-        })
+                Ok(())
+            })
+        });
+        drop(guard);
+
+        // After an error too, the finished tables are noted, so that they are removed.
+        for tables in written.iter().flatten() {
+            self.note(run, tables);
+        }
+
+        // New memory for each run would have to be faulted in again.
+        buffer.clear();
+        items.clear();
+        self.buffer = buffer;
+        self.items = items;
+        written.into_iter().try_for_each(|tables| tables.map(drop))
     }
 
-    /// Durably writes the cells that `fill` adds, as tables of `run`.
-    fn write(
-        &mut self,
-        run: Index,
-        fill: impl FnOnce(&mut OutputWriter) -> Result<()>,
-    ) -> Result<()> {
-        let _guard = self.storage.lock_for_changes()?;
-        let mut output = OutputWriter::new(self.storage.clone(), self.table_size);
-        let written = fill(&mut output).and_then(|()| output.finish()).map(|written| {
-            self.tables
-                .extend(written.tables.iter().map(|table| (table.id, table.ingested_at(run))));
-        });
-        written.inspect_err(|_| output.abandon())
+    fn note(&mut self, run: Index, tables: &[TableMeta]) {
+        self.tables.extend(tables.iter().map(|table| (table.id, table.ingested_at(run))));
     }
 
     /// Writes the rest, and returns an edit that adds the tables to level 0 and deletes the ranges.
     /// All its indexes are [`INGESTED`].
     pub(crate) fn finish(&mut self) -> Result<Edit> {
         self.write_run()?;
+        self.buffer = Vec::new();
+        self.items = Vec::new();
+
         loop {
             let groups = overlapping_groups(&self.tables);
             if groups.is_empty() {
@@ -233,7 +255,8 @@ impl Sorter {
         }
 
         let mut cursor = MergeCursor::new(children);
-        self.write(runs[runs.len() - 1][0].index_max, |output| {
+        let guard = self.storage.lock_for_changes()?;
+        let merged = write_tables(&self.storage, self.table_size, |output| {
             let mut last = Vec::new();
             cursor.first()?;
             while let Some(cell) = cursor.cell() {
@@ -245,7 +268,8 @@ impl Sorter {
             }
             Ok(())
         })?;
-        drop(cursor);
+        drop((guard, cursor));
+        self.note(runs[runs.len() - 1][0].index_max, &merged);
 
         let _guard = self.storage.lock_for_changes()?;
         for input in runs.iter().copied().flatten() {
@@ -271,6 +295,36 @@ impl Drop for Sorter {
             let _ = self.storage.remove(*id);
         }
     }
+}
+
+/// Durably writes the cells that `fill` adds. The caller holds the lock for changes.
+fn write_tables(
+    storage: &Storage,
+    table_size: u64,
+    fill: impl FnOnce(&mut OutputWriter) -> Result<()>,
+) -> Result<Vec<TableMeta>> {
+    let mut output = OutputWriter::new(storage.clone(), table_size);
+    let written = fill(&mut output).and_then(|()| Ok(output.finish()?.tables.to_vec()));
+    written.inspect_err(|_| output.abandon())
+}
+
+/// Groups consecutive parts into shares of `len` items. A part may be cut in two.
+fn share(parts: Vec<&[Item]>, len: usize) -> Vec<Vec<&[Item]>> {
+    let mut shares: Vec<Vec<_>> = Vec::new();
+    let mut room = 0;
+    for mut part in parts {
+        while !part.is_empty() {
+            if room == 0 {
+                shares.push(Vec::new());
+                room = len;
+            }
+            let (taken, rest) = part.split_at(room.min(part.len()));
+            shares.last_mut().expect("a share has room").push(taken);
+            room -= taken.len();
+            part = rest;
+        }
+    }
+    shares
 }
 
 /// Divides a sorted run into the parts that get separate tables.

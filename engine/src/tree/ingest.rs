@@ -138,7 +138,13 @@ impl Tree {
         let run_size = RUN_SIZE_MAX.min(self.memtable_size() / 2);
         let mut storage = self.storage.clone();
         storage.options.keys_max = self.table_keys_max();
-        Sorter::new(storage, Arc::clone(&self.cache), run_size, self.options.table_size)
+        Sorter::new(
+            storage,
+            Arc::clone(&self.cache),
+            run_size,
+            self.options.table_size,
+            self.threads,
+        )
     }
 
     /// Applies the durable entry at `index`, which ingests `source` and also makes the puts and
