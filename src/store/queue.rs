@@ -37,6 +37,7 @@ use strandline_disk::pool::{self, JobClass, Next};
 use strandline_engine::Pause;
 
 use super::log::Appended;
+use super::write::waiting;
 use super::write::writer::Writer;
 use crate::store::write::waiting::block_on;
 use crate::store::write::{Write, lock};
@@ -55,8 +56,17 @@ pub(crate) struct Queue {
     unappended: AtomicUsize,
     in_flight: Mutex<InFlight>,
     throttled: Mutex<Vec<Throttled>>,
+    pace: Mutex<Pace>,
     /// The first write creates them, under the lock of `waiting`.
     jobs: OnceLock<Jobs>,
+}
+
+/// Tells whether the job should expect another write at once, from a task that it has just woken.
+#[derive(Default)]
+struct Pace {
+    pass_ended: Option<Instant>,
+    /// Whether the latest pass began with a write that had closely followed the pass before.
+    is_brisk: bool,
 }
 
 struct Jobs {
@@ -108,6 +118,7 @@ impl Queue {
             unappended: 0.into(),
             in_flight: Mutex::default(),
             throttled: Mutex::default(),
+            pace: Mutex::default(),
             jobs: OnceLock::new(),
         }
     }
@@ -286,9 +297,12 @@ impl Queue {
     /// Appends the writes of a pass, and resolves those that need not stay in flight.
     fn commit_pass(&self) -> Next {
         let mut pass = self.take_pass();
-        if pass.is_empty() {
-            return Next::WhenWoken;
-        }
+        let Some(first_submitted) = pass.first().map(|queued| queued.submitted) else {
+            // Waking this thread for each write of a lone task would add a fifth to a fast sync.
+            let is_brisk = std::mem::take(&mut lock(&self.pace).is_brisk);
+            let has_write = is_brisk && waiting::spin_until(|| !self.is_empty());
+            return if has_write { Next::Now } else { Next::WhenWoken };
+        };
 
         // Append everything before waiting, so that it shares one fsync.
         let log = self.writer.log();
@@ -334,6 +348,11 @@ impl Queue {
         for (queued, appended) in others {
             self.resolve(queued, appended);
         }
+
+        let mut pace = lock(&self.pace);
+        let previous = pace.pass_ended.replace(Instant::now());
+        pace.is_brisk = log.is_local()
+            && previous.is_some_and(|ended| first_submitted < ended + waiting::SPIN_MAX);
         Next::Now
     }
 

@@ -231,12 +231,23 @@ impl Memtable {
     /// Inserts the puts and deletes of one entry. The last write to a key wins. `index` must be
     /// above the index of every reader.
     pub(crate) fn insert<'b>(&self, index: Index, ops: impl Iterator<Item = Op<'b>>) {
-        let ops: Vec<_> = ops.filter(|op| !matches!(op.kind, OpKind::DeleteRange { .. })).collect();
+        let mut ops = ops.filter(|op| !matches!(op.kind, OpKind::DeleteRange { .. }));
+        let Some(first) = ops.next() else { return };
+        match ops.next() {
+            // Most entries have one write, which needs no list.
+            None => self.insert_all(index, &[first]),
+            Some(second) => {
+                self.insert_all(index, &Vec::from_iter([first, second].into_iter().chain(ops)))
+            }
+        }
+    }
+
+    fn insert_all(&self, index: Index, ops: &[Op<'_>]) {
         let mut size = self.puts.add(index, ops.iter().filter(|op| op.kind != OpKind::Delete));
         size += self.deletes.add(index, ops.iter().filter(|op| op.kind == OpKind::Delete));
 
         let key = &mut Vec::with_capacity(KEY_CAPACITY);
-        let mut rest = &ops[..];
+        let mut rest = ops;
         while !rest.is_empty() {
             let (packed, chunk) = pack(&mut rest);
             let mut offset = 0;
@@ -446,6 +457,11 @@ fn pack<'a, 'b>(ops: &mut &'a [Op<'b>]) -> (&'a [Op<'b>], Option<Chunk>) {
     *ops = rest;
 
     let chunk = (len > 0).then(|| {
+        // A chunk with one value need not be filled with zeros first.
+        if let Some(only) = packed.iter().find(|op| chunked_len(op) == len) {
+            return Chunk::from(value_of(only));
+        }
+
         let mut chunk: Chunk = std::iter::repeat_n(0, len).collect();
         let mut room = Arc::get_mut(&mut chunk).expect("it is not shared yet");
         for op in packed {

@@ -510,21 +510,28 @@ impl Tree {
         // All cells of an entry have the same index, so a range tombstone cannot hide the writes
         // that precede it in the same batch. Those writes are left out instead. To find them, a
         // temporary set of tombstones uses positions in the batch in place of indexes.
-        let positioned = || (1..).map(Index).zip(ops.clone());
-        let mut by_position = RangeTombstones::default();
-        for (position, op) in positioned() {
-            if let Some(range) = op.deleted_range() {
-                by_position.set(RangeTombstone { range, index: position });
+        let mut ranges = Vec::new();
+        if ops.clone().nth(1).is_none() {
+            ranges.extend(ops.filter_map(|op| op.deleted_range()));
+        } else {
+            let positioned = || (1..).map(Index).zip(ops.clone());
+            let mut by_position = RangeTombstones::default();
+            for (position, op) in positioned() {
+                if let Some(range) = op.deleted_range() {
+                    by_position.set(RangeTombstone { range, index: position });
+                }
             }
+            let kept = positioned().filter(|(position, op)| {
+                !by_position.hides(&full_key(op.keyspace, op.key), *position)
+            });
+            self.state().active.insert(index, kept.map(|(_, op)| op));
+            ranges.extend(by_position.iter().map(|deletion| deletion.range.clone()));
         }
-        let kept = positioned()
-            .filter(|(position, op)| !by_position.hides(&full_key(op.keyspace, op.key), *position));
-        self.state().active.insert(index, kept.map(|(_, op)| op));
 
         // The rows are inserted first, because replacing the state makes the whole entry visible.
         self.replace_state(|state| {
-            for deletion in by_position.iter() {
-                state.delete_range(deletion.range.clone(), index);
+            for range in ranges {
+                state.delete_range(range, index);
             }
             state.applied_min = index;
         });

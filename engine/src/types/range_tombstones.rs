@@ -25,6 +25,9 @@ use crate::types::key::FullRange;
 /// list of pointers to all chunks.
 const CHUNK_LEN_MAX: usize = 128;
 
+/// A change adds its own tombstone, and the remainders of one older one on each side.
+const ADDED_MAX: usize = 3;
+
 /// The estimated memory of a tombstone besides the bytes of its bounds.
 const OVERHEAD: usize = 112;
 
@@ -133,8 +136,15 @@ impl RangeTombstones {
         let is_short = self.chunks.get(first).is_some_and(|chunk| chunk.len() < CHUNK_LEN_MAX / 4);
         let touched = self.chunks.partition_point(|chunk| chunk[0].range.start < *end);
         let last = touched.max(first + 1 + usize::from(is_short)).min(count);
-        let mut run: Chunk =
-            self.chunks.drain(first..last).flat_map(Arc::unwrap_or_clone).collect();
+        let taken = self.chunks.drain(first..last);
+        let len: usize = taken.as_slice().iter().map(|chunk| chunk.len()).sum();
+        let mut run = Chunk::with_capacity(len + ADDED_MAX);
+        for chunk in taken {
+            match Arc::try_unwrap(chunk) {
+                Ok(mut own) => run.append(&mut own),
+                Err(shared) => run.extend_from_slice(&shared),
+            }
+        }
 
         // The outermost tombstones that the range overlaps keep their parts outside it.
         let replaced = first_ending_after(&run, start)
@@ -144,15 +154,16 @@ impl RangeTombstones {
         let before = before.map(|first| first.part(&first.range.start, start));
         let after = old.last().filter(|last| *end < last.range.end);
         let after = after.map(|last| last.part(end, &last.range.end));
-        let added = [before, (!new.is_none()).then(|| Arc::new(new)), after];
+        let added: [_; ADDED_MAX] = [before, (!new.is_none()).then(|| Arc::new(new)), after];
 
-        for tombstone in added.iter().flatten() {
-            self.len += 1;
-            self.size += tombstone.size();
-        }
-        for tombstone in run.splice(replaced, added.into_iter().flatten()) {
+        for tombstone in run.drain(replaced.clone()) {
             self.len -= 1;
             self.size -= tombstone.size();
+        }
+        for (position, tombstone) in (replaced.start..).zip(added.into_iter().flatten()) {
+            self.len += 1;
+            self.size += tombstone.size();
+            run.insert(position, tombstone);
         }
 
         // Put the tombstones back, in as few chunks of about equal length as the limit allows.

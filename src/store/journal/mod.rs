@@ -80,6 +80,9 @@ const SWITCH_LEN: u64 = 1 << 20;
 /// the size of all unsynced data.
 const FILE_LEN_MAX: u64 = 16 << 20;
 
+/// A pair keeps a buffer of up to this many bytes for its next write.
+const BUFFER_LEN_MAX: usize = 4 << 20;
+
 /// Identifies the page cache that holds a directory's unsynced data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PageCache(u32);
@@ -286,7 +289,9 @@ impl Journal {
 
         let written = file.write_at(&pair.record, half.len);
         pair.record.clear();
-        pair.record.shrink_to(SWITCH_LEN as usize);
+        if pair.record.capacity() > BUFFER_LEN_MAX {
+            pair.record = Vec::new();
+        }
 
         // The offset advances even after an error, because a failed write may have reached the
         // file. If the next write overwrote its entry but not its end record, that record would
@@ -570,6 +575,8 @@ impl<'a> Record<'a> {
     fn encode(&self, salt: u32, out: &mut Vec<u8>) {
         let start = out.len();
         let len = u32::try_from(self.entry.len()).expect("an entry is far shorter than 4 GiB");
+        // The room for an end record keeps a large entry from being moved.
+        out.reserve(2 * RECORD_HEADER_LEN + self.entry.len());
         out.extend_from_slice([salt, 0, len].map(u32::to_le_bytes).as_flattened());
         out.extend_from_slice(
             [self.index.0, self.applied.0, self.previous.0].map(u64::to_le_bytes).as_flattened(),

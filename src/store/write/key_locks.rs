@@ -79,6 +79,8 @@ pub(crate) struct KeyLocks {
     queue: Mutex<Vec<Request>>,
     /// The length of `queue`. It is usually 0, and writes then do not lock the mutex.
     len: AtomicUsize,
+    /// Counts the locks that were granted, so that a waiting thread can notice one without the mutex.
+    grants: AtomicU64,
 }
 
 /// A request for a lock, which is either waiting or granted.
@@ -102,7 +104,13 @@ impl Request {
 impl KeyLocks {
     pub(crate) fn new() -> Self {
         let origin = waiting::random();
-        Self { origin, last_ticket: 0.into(), queue: Mutex::default(), len: 0.into() }
+        Self {
+            origin,
+            last_ticket: 0.into(),
+            queue: Mutex::default(),
+            len: 0.into(),
+            grants: 0.into(),
+        }
     }
 
     pub(crate) fn new_id(&self) -> LockId {
@@ -129,6 +137,7 @@ impl KeyLocks {
         };
         let is_waiting = |request: &Request| request.id == id && request.deadline.is_none();
 
+        let mut may_spin = true;
         let mut queue = self.update(|queue| put(queue, request));
         while queue.iter().any(is_waiting) {
             // No thread is woken when a lock expires, so sleep only until the next deadline. A lock
@@ -138,8 +147,15 @@ impl KeyLocks {
             let left = ends.map(|end| end.saturating_duration_since(waiting::now()));
             let pause = left.fold(TIME_LIMIT_MIN, Duration::min);
 
+            // A short transaction holds its lock for less time than this thread needs to wake. With
+            // more requests than cores, spinning would take the processor from the holder.
+            let spins =
+                std::mem::take(&mut may_spin) && queue.len() <= strandline_disk::pool::cores();
+            let grants = self.grants.load(Ordering::Relaxed);
             drop(queue);
-            waiting::park_timeout(pause);
+            if !(spins && waiting::spin_until(|| self.grants.load(Ordering::Relaxed) != grants)) {
+                waiting::park_timeout(pause);
+            }
             queue = self.update(|_| ());
         }
     }
@@ -230,6 +246,7 @@ impl KeyLocks {
             let conflicts = |other: &Request| other.claim.conflicts_with(&request.claim);
             if request.deadline.is_none() && !earlier.iter().rev().any(conflicts) {
                 request.deadline = Some(now + request.time_limit);
+                self.grants.fetch_add(1, Ordering::Relaxed);
                 if !request.is_of_this_thread()
                     && let Some(thread) = &request.thread
                 {

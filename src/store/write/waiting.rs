@@ -70,6 +70,9 @@ impl PeriodicSync {
     }
 }
 
+/// About the time that it takes to put a thread to sleep and to wake it again.
+pub(crate) const SPIN_MAX: Duration = Duration::from_micros(50);
+
 pub(crate) fn now() -> Instant {
     #[cfg(feature = "simulation")]
     if let Some(scheduler) = Scheduler::current() {
@@ -92,6 +95,24 @@ pub(crate) fn random() -> u64 {
 
 pub(crate) fn sleep(duration: Duration) {
     block_on(duration, std::future::pending::<()>());
+}
+
+/// Waits for `condition` without sleeping, for at most [`SPIN_MAX`], and returns whether it holds.
+/// It does not wait where no other thread can run meanwhile.
+pub(crate) fn spin_until(condition: impl Fn() -> bool) -> bool {
+    #[cfg(feature = "simulation")]
+    if Scheduler::current().is_some() {
+        return false;
+    }
+
+    let began = Instant::now();
+    while !condition() {
+        if strandline_disk::pool::cores() == 1 || began.elapsed() > SPIN_MAX {
+            return false;
+        }
+        std::hint::spin_loop();
+    }
+    true
 }
 
 /// Like [`std::thread::park_timeout`], and so it may return early.
