@@ -5,7 +5,8 @@
 //!
 //! Each stage holds up more writers than the one before:
 //!
-//! 1. The first attempt is optimistic, and blocks nobody.
+//! 1. The first attempt is optimistic, and blocks nobody. So are a few more, if the transaction is
+//!    unsynced and so short that a lock would cost more than they do.
 //! 2. Each later attempt runs under a [key lock](crate::store::write::writer). It claims the keys that the
 //!    earlier attempts have read and written, so that conflicting writes of this process wait.
 //! 3. If it still conflicts, the claim *escalates*. It is announced to the other nodes, so that
@@ -24,13 +25,17 @@ use crate::store::write::history::{ReadSet, WriteSet};
 use crate::store::write::key_locks::{Claim, TIME_LIMIT_MIN};
 use crate::store::write::writer::{KeyLock, Reach, Writer};
 use crate::store::write::{OnConflict, Write, waiting};
-use crate::{Error, Position, Result, StorageError};
+use crate::{Durability, Error, Position, Result, StorageError};
 
 /// A conflict is reported after `ATTEMPTS_MAX` attempts, or after `OVERRUNS_MAX` attempts that
 /// exceeded the time limit of their key lock. Only a closure that waits for another thread to
 /// change what it has read gets that far.
 const ATTEMPTS_MAX: usize = 1000;
 const OVERRUNS_MAX: usize = 16;
+
+/// The most optimistic attempts after the first. They stop once the transaction has taken
+/// [`SPIN_MAX`](waiting::SPIN_MAX), which is about what waiting for a lock can cost.
+const OPTIMISTIC_RETRIES_MAX: usize = 4;
 
 /// A key lock cannot keep keys from expiring. A conflict is therefore also reported after this many
 /// attempts during which a key that they had read expired.
@@ -186,6 +191,27 @@ fn retry<T, E: From<Error>>(
 ) -> Result<(T, Position), E> {
     let writer = store.writer()?;
 
+    // The number of attempts in a crash test must not depend on the time.
+    let is_real_and_local = writer.log().is_local() && store.simulated_disk().is_none();
+    for _ in 0..OPTIMISTIC_RETRIES_MAX {
+        let is_short = || waiting::since(attempts.began) < waiting::SPIN_MAX;
+        if !is_real_and_local || last.durability == Durability::Disk || !is_short() {
+            break;
+        }
+
+        let (output, write, appended) = attempt(store, &writer, &mut body)?;
+        store.monitor().commits().count_retry();
+        let timer = store.monitor().begin_commit(&write);
+        match store.end_commit(timer, writer.finish(appended)) {
+            Err(Error::Conflict) => last = write,
+            outcome => {
+                let position = outcome?;
+                throttle(&writer, &write);
+                return output.map(|output| (output, position));
+            }
+        }
+    }
+
     // The key lock of the previous attempt, if its request is still in the wait queue.
     let mut kept: Option<KeyLock<'_>> = None;
     let mut overruns = 0;
@@ -227,9 +253,7 @@ fn retry<T, E: From<Error>>(
                 // Throttling sleeps, so the lock must be released first. Other writers are waiting
                 // for it.
                 drop(kept);
-                if !write.is_empty() {
-                    writer.engine().throttle(write.size());
-                }
+                throttle(&writer, &write);
                 return output.map(|output| (output, position));
             }
         }
@@ -245,6 +269,12 @@ fn retry<T, E: From<Error>>(
         }
     }
     Err(Error::Conflict.into())
+}
+
+fn throttle(writer: &Writer, write: &Write) {
+    if !write.is_empty() {
+        writer.engine().throttle(write.size());
+    }
 }
 
 /// Runs `body` on top of the *pending* writes, which are logged but not visible yet, and appends
@@ -294,6 +324,35 @@ mod tests {
 
         let paused = db.store().engine().unwrap().stats().0.throttle.paused;
         assert!(paused.iter().any(|time| !time.is_zero()));
+    }
+
+    #[test]
+    fn short_unsynced_transactions_on_one_key_lose_no_update() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Db::options().durability(Durability::Memory).open(&dir).unwrap();
+        let count_in = |tx: &mut Transaction| {
+            let len = tx.get(&db, "key")?.map_or(0, |value| value.len());
+            tx.put(&db, "key", vec![0; len + 1])
+        };
+
+        // A debug build is too slow for optimistic retries, so their clock starts in the future.
+        let increment = || {
+            let (_, open, write, mut attempts) =
+                first_attempt(Transaction::new(db.store()), &mut &count_in).unwrap();
+            attempts.began += Duration::from_secs(3600);
+            drop(open);
+            retry(db.store(), attempts, write, count_in).unwrap();
+        };
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| {
+                    for _ in 0..200 {
+                        increment();
+                    }
+                });
+            }
+        });
+        assert_eq!(db.get("key").unwrap().unwrap().len(), 800);
     }
 
     /// Regression: each time limit was twice as long as the last, and so was the stall of the

@@ -16,8 +16,9 @@ use crate::format::group::Group;
 const RECENT_SIZE_MAX: usize = 4 << 20;
 /// Larger buffers go back to the allocator.
 const POOLED_BUFFER_SIZE_MAX: usize = 2 << 20;
-/// The most buffers kept for reuse.
-const POOLED_BUFFERS_MAX: usize = 8;
+/// The most buffers kept for reuse. Unsynced writes can fill this many groups during one sync, and
+/// the page faults of a new buffer take longer than filling it.
+const POOLED_BUFFERS_MAX: usize = 32;
 
 /// Unused group buffers.
 #[derive(Default)]

@@ -40,7 +40,7 @@
 //!
 //! # Key locks
 //!
-//! An optimistic transaction can starve. After a conflict it therefore runs again under a
+//! An optimistic transaction can starve. If it keeps conflicting, it therefore runs again under a
 //! [`KeyLock`], which is granted in order of arrival and has a time limit:
 //!
 //! - The transaction *claims* the keys that its earlier attempts have read and written. Any write
