@@ -133,9 +133,10 @@ impl SegmentSizer {
         self.size / 2 > self.spare / SPARE_DIVISOR
     }
 
-    /// Whether the latest groups were large, or an append is too large for the present segments.
+    /// Whether the latest groups were large, or an append that needs larger segments is yet to be
+    /// written.
     pub(super) fn expects_large_groups(&self) -> bool {
-        self.is_required || self.group_len >= LARGE_GROUP_LEN
+        self.is_required || self.is_promised || self.group_len >= LARGE_GROUP_LEN
     }
 
     /// Counts a group of `bytes` that is written to the log.

@@ -9,7 +9,10 @@ fn a_log_of_large_groups_writes_few_zeros_and_is_recovered() {
     let disk = Arc::new(RealDisk::open(dir.path(), None).unwrap());
     let probe = disk.open(&dir.path().join("probe"), OpenMode::CreateLog).unwrap();
     let can_reserve = probe.reserve_zeros(4096).unwrap();
-    let open = || Wal::open(disk.clone(), &dir.path().join("log"), Options::default());
+
+    // A worker would write markers at any time, and those count as small groups.
+    let options = Options { background: false, ..Options::default() };
+    let open = || Wal::open(disk.clone(), &dir.path().join("log"), options.clone());
 
     let (wal, _) = open().unwrap();
     for number in 1..=COUNT {
