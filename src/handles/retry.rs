@@ -33,9 +33,13 @@ use crate::{Durability, Error, Position, Result, StorageError};
 const ATTEMPTS_MAX: usize = 1000;
 const OVERRUNS_MAX: usize = 16;
 
-/// The most optimistic attempts after the first. They stop once the transaction has taken
+/// The most optimistic attempts after the first. They stop once one has taken longer than
 /// [`SPIN_MAX`](waiting::SPIN_MAX), which is about what waiting for a lock can cost.
 const OPTIMISTIC_RETRIES_MAX: usize = 4;
+
+/// The pause before each of those attempts. Two threads that retried at once would keep
+/// invalidating each other's attempts, whereas one that runs alone commits several times meanwhile.
+const OPTIMISTIC_PAUSE: Duration = Duration::from_micros(30);
 
 /// A key lock cannot keep keys from expiring. A conflict is therefore also reported after this many
 /// attempts during which a key that they had read expired.
@@ -193,12 +197,16 @@ fn retry<T, E: From<Error>>(
 
     // The number of attempts in a crash test must not depend on the time.
     let is_real_and_local = writer.log().is_local() && store.simulated_disk().is_none();
+    let mut began = attempts.began;
     for _ in 0..OPTIMISTIC_RETRIES_MAX {
-        let is_short = || waiting::since(attempts.began) < waiting::SPIN_MAX;
-        if !is_real_and_local || last.durability == Durability::Disk || !is_short() {
+        let failed = waiting::now();
+        let is_short = failed.saturating_duration_since(began) < waiting::SPIN_MAX;
+        if !is_real_and_local || last.durability == Durability::Disk || !is_short {
             break;
         }
+        waiting::spin_until(|| waiting::since(failed) >= OPTIMISTIC_PAUSE);
 
+        began = waiting::now();
         let (output, write, appended) = attempt(store, &writer, &mut body)?;
         store.monitor().commits().count_retry();
         let timer = store.monitor().begin_commit(&write);
