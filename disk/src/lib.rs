@@ -267,8 +267,8 @@ pub trait File: Any + Send + Sync + fmt::Debug {
     /// contents are unspecified. A full disk may be reported here or by a later write.
     fn allocate(&self, len: u64) -> Result<()>;
     /// Like [`allocate`](File::allocate) for an empty [log](OpenMode::CreateLog) file, but only if
-    /// the blocks are then certainly reserved and read as zeros. Returns whether it has done so. The
-    /// default suits files that cannot promise that.
+    /// the blocks are then certainly reserved and read as zeros. Returns whether it has done so.
+    /// The default suits files that cannot promise that.
     fn reserve_zeros(&self, _len: u64) -> Result<bool> {
         Ok(false)
     }

@@ -57,8 +57,8 @@ const WRITE_OVERHEAD: usize = 256;
 const PENDING_MAX: usize = 256;
 const PENDING_SIZE_MAX: usize = 256 << 10;
 
-/// The costs of comparing a transaction with one key of a write, and of adding one key to the index.
-/// Their unit is the cost of a write that the filters rule out.
+/// The costs of comparing a transaction with one key of a write, and of adding one key to the
+/// index. Their unit is the cost of a write that the filters rule out.
 const COMPARISON_COST: usize = 8;
 const INDEXING_COST: usize = 512;
 

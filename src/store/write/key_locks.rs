@@ -79,7 +79,7 @@ pub(crate) struct KeyLocks {
     queue: Mutex<Vec<Request>>,
     /// The length of `queue`. It is usually 0, and writes then do not lock the mutex.
     len: AtomicUsize,
-    /// Counts the locks that were granted, so that a waiting thread can notice one without the mutex.
+    /// Counts the granted locks, so that a waiting thread can notice one without the mutex.
     grants: AtomicU64,
 }
 

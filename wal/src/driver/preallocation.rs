@@ -141,6 +141,7 @@ impl Shared {
                 Err(Refused::Backpressure) => return Ok(None),
                 Err(Refused::NoSegment) => state.notify_worker(),
             }
+
             if state.core.pool().is_full() {
                 return Err(Error::Full { path: self.dir.clone() });
             }

@@ -786,7 +786,7 @@ impl Drop for Writer {
     }
 }
 
-/// Returns the outcome of a transaction that conflicts with the write at the sequence number `other`.
+/// Returns the outcome of a transaction that conflicts with the write numbered `other`.
 fn conflict(write: &Write, other: u64) -> Appended {
     let waits = write.reads.as_ref().is_some_and(|reads| reads.on_conflict == OnConflict::Wait);
     Appended::Conflict { wait_for: waits.then_some(other) }
