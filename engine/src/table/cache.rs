@@ -5,6 +5,10 @@
 //! finds an unmarked block. A hit therefore needs only a shared lock. New blocks start unmarked, so
 //! a large scan mostly evicts its own blocks.
 //!
+//! A shard has room for only a few large blocks, so chance would overfill some shards of a cache that
+//! is mostly empty. For such a block, a shard may therefore *borrow* the free capacity of the others.
+//! It is cut back to its own part when the cache as a whole is full.
+//!
 //! Each [priority](CachePriority) has a clock of its own in every shard. A block is evicted from
 //! the lowest priority that holds more than an eighth of the shard, so that no keyspace is left
 //! without any cache.
@@ -21,6 +25,8 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
+use crossbeam_utils::CachePadded;
+
 use super::corruption_log::CorruptionLog;
 use super::{CachePriority, Tuning};
 use crate::stats::ReadCounters;
@@ -30,6 +36,9 @@ const SHARDS_MAX: usize = 64;
 
 /// The minimum size of a shard, so that unusually large blocks still fit.
 const SHARD_SIZE_MIN: usize = 512 << 10;
+
+/// A block is large if a shard has room for fewer than this many.
+const LARGE_BLOCKS_PER_SHARD: usize = 32;
 
 /// The memory charged per block besides its bytes: the slot, the map entry and allocation headers.
 const ENTRY_OVERHEAD: usize = 128;
@@ -77,6 +86,8 @@ impl BlockCache {
 #[derive(Debug)]
 pub(crate) struct SharedBlocks {
     shards: Box<[RwLock<Shard>]>,
+    /// The total size of all shards, in bytes.
+    size: CachePadded<AtomicUsize>,
     /// The next owner number.
     owner_next: AtomicU64,
     /// The limit on blocks and reservations together, in bytes.
@@ -131,27 +142,32 @@ impl std::fmt::Debug for MemoryReservation {
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Shard {
-    /// Invariant: maps the key of every occupied slot to that slot.
-    places: HashMap<Key, (CachePriority, u32), BuildHasherDefault<KeyHasher>>,
+    /// Invariant: each entry's key is in the slot that the entry names, and in no other.
+    entries: Entries,
     /// One for each priority, lowest first.
     clocks: [Clock; 3],
 }
 
+/// The blocks are in the map itself, which saves each hit a miss of the CPU cache.
+type Entries = HashMap<Key, Entry, BuildHasherDefault<KeyHasher>>;
+
 #[derive(Debug, Default)]
 struct Clock {
-    slots: Vec<Option<Slot>>,
+    slots: Vec<Option<Key>>,
     /// Invariant: lists exactly the empty slots.
     free: Vec<usize>,
     /// The slot that the next eviction examines first.
     hand: usize,
-    /// Invariant: the total charge of all slots.
+    /// Invariant: the total charge of the entries in its slots.
     size: usize,
 }
 
 #[derive(Debug)]
-struct Slot {
-    key: Key,
+struct Entry {
     block: Arc<Vec<u8>>,
+    /// The clock that has the entry's slot, and the place of that slot.
+    priority: CachePriority,
+    place: u32,
     /// A [`Usage`].
     usage: AtomicU8,
 }
@@ -168,7 +184,7 @@ pub(super) enum Usage {
     Marked,
 }
 
-impl Slot {
+impl Entry {
     fn charge(&self) -> usize {
         self.block.capacity() + ENTRY_OVERHEAD
     }
@@ -180,6 +196,7 @@ impl SharedBlocks {
         let shards = (capacity / SHARD_SIZE_MIN).clamp(1, SHARDS_MAX);
         Arc::new(Self {
             shards: (0..shards).map(|_| RwLock::default()).collect(),
+            size: CachePadded::default(),
             owner_next: AtomicU64::new(0),
             capacity: AtomicUsize::new(capacity),
             reserved: AtomicUsize::new(0),
@@ -244,21 +261,33 @@ impl SharedBlocks {
         self.reserved.load(Ordering::Relaxed)
     }
 
-    fn shard_capacity(&self) -> usize {
-        self.capacity.load(Ordering::Relaxed).saturating_sub(self.reserved()) / self.shards.len()
+    /// Returns the capacity that is left for blocks.
+    fn size_max(&self) -> usize {
+        self.capacity.load(Ordering::Relaxed).saturating_sub(self.reserved())
     }
 
+    fn shard_capacity(&self) -> usize {
+        self.size_max() / self.shards.len()
+    }
+
+    /// Cuts shards back to their parts of the capacity, until all blocks fit.
     fn evict_excess(&self) {
-        for shard in &self.shards {
-            shard.write().unwrap_or_else(PoisonError::into_inner).shrink_to(self.shard_capacity());
+        for shard in self.shards.iter().take_while(|_| self.size() > self.size_max()) {
+            self.change(shard, |shard| shard.shrink_to(self.shard_capacity()));
         }
+    }
+
+    /// Locks `shard` for a change, and keeps the total size up to date.
+    fn change(&self, shard: &RwLock<Shard>, change: impl FnOnce(&mut Shard)) {
+        let mut shard = shard.write().unwrap_or_else(PoisonError::into_inner);
+        let before = shard.size();
+        change(&mut shard);
+        self.size.fetch_add(shard.size().wrapping_sub(before), Ordering::Relaxed);
     }
 
     /// Returns the bytes in use.
     pub(crate) fn size(&self) -> usize {
-        let size =
-            |shard: &RwLock<Shard>| shard.read().unwrap_or_else(PoisonError::into_inner).size();
-        self.shards.iter().map(size).sum()
+        self.size.load(Ordering::Relaxed)
     }
 
     /// Allocates an owner number for a newly opened table.
@@ -279,20 +308,20 @@ impl SharedBlocks {
         read: impl FnOnce(&Arc<Vec<u8>>) -> T,
     ) -> Option<(T, bool)> {
         let shard = self.shard(key).read().unwrap_or_else(PoisonError::into_inner);
-        let (priority, place) = *shard.places.get(&key)?;
-        let slot = shard.clocks[priority as usize].slots[place as usize].as_ref()?;
-        let usage = slot.usage.load(Ordering::Relaxed);
+        let entry = shard.entries.get(&key)?;
+        let usage = entry.usage.load(Ordering::Relaxed);
         let is_hit = usage != Usage::Awaited as u8;
 
         // Skipping the redundant store keeps a hot block's cache line shared between cores.
         if usage != Usage::Marked as u8 {
             let next = if is_hit { Usage::Marked } else { Usage::Unmarked };
-            slot.usage.store(next as u8, Ordering::Relaxed);
+            entry.usage.store(next as u8, Ordering::Relaxed);
         }
-        Some((read(&slot.block), is_hit))
+        Some((read(&entry.block), is_hit))
     }
 
-    /// Adds a block, evicting others if necessary. A block larger than a shard is not cached.
+    /// Adds a block, evicting others if necessary. A block that is larger than a shard is cached
+    /// only if the others have the room.
     pub(super) fn insert(
         &self,
         key: Key,
@@ -300,17 +329,20 @@ impl SharedBlocks {
         usage: Usage,
         priority: CachePriority,
     ) {
-        let mut shard = self.shard(key).write().unwrap_or_else(PoisonError::into_inner);
-        let slot = Slot { key, block: Arc::clone(block), usage: AtomicU8::new(usage as u8) };
-        shard.insert(slot, priority, self.shard_capacity());
+        let usage = AtomicU8::new(usage as u8);
+        let entry = Entry { block: Arc::clone(block), priority, place: 0, usage };
+        self.change(self.shard(key), |shard| {
+            let own = self.shard_capacity();
+            let may_borrow = entry.charge() > own / LARGE_BLOCKS_PER_SHARD || shard.size() > own;
+            let free = if may_borrow { self.size_max().saturating_sub(self.size()) } else { 0 };
+            shard.insert(key, entry, own.max(shard.size() + free));
+        });
+        self.evict_excess();
     }
 
     /// Removes a block if it is cached.
     pub(super) fn remove(&self, key: Key) {
-        let mut shard = self.shard(key).write().unwrap_or_else(PoisonError::into_inner);
-        if let Some((priority, place)) = shard.places.remove(&key) {
-            shard.clocks[priority as usize].empty_slot(place as usize);
-        }
+        self.change(self.shard(key), |shard| shard.remove(key));
     }
 
     fn shard(&self, key: Key) -> &RwLock<Shard> {
@@ -332,59 +364,59 @@ impl Shard {
         while self.size() > size_max {
             let quota = self.size() / QUOTA_DIVISOR;
             let clock = self.clocks.iter_mut().find(|clock| clock.size > quota);
-            let evicted = clock.expect("one of three has more than an eighth").evict_one();
-            self.places.remove(&evicted);
+            let victim = clock.expect("one of three has more than an eighth").victim(&self.entries);
+            self.remove(victim);
         }
     }
 
-    fn insert(&mut self, slot: Slot, priority: CachePriority, size_max: usize) {
-        let key = slot.key;
+    fn insert(&mut self, key: Key, mut entry: Entry, size_max: usize) {
         // Another reader may have inserted the same block first.
-        if slot.charge() > size_max || self.places.contains_key(&key) {
+        if entry.charge() > size_max || self.entries.contains_key(&key) {
             return;
         }
-        self.shrink_to(size_max - slot.charge());
+        self.shrink_to(size_max - entry.charge());
 
-        let place = self.clocks[priority as usize].add(slot);
-        self.places.insert(key, (priority, u32::try_from(place).expect("a shard has few slots")));
+        let place = self.clocks[entry.priority as usize].add(key, entry.charge());
+        entry.place = u32::try_from(place).expect("a shard has few slots");
+        self.entries.insert(key, entry);
+    }
+
+    fn remove(&mut self, key: Key) {
+        let Some(entry) = self.entries.remove(&key) else { return };
+        let clock = &mut self.clocks[entry.priority as usize];
+        let place = entry.place as usize;
+        assert_eq!(clock.slots[place].take(), Some(key), "an entry names its slot");
+        clock.free.push(place);
+        clock.size -= entry.charge();
     }
 }
 
 impl Clock {
     /// Returns the place of the new slot.
-    fn add(&mut self, slot: Slot) -> usize {
+    fn add(&mut self, key: Key, charge: usize) -> usize {
         let place = self.free.pop().unwrap_or_else(|| {
             self.slots.push(None);
             self.slots.len() - 1
         });
         assert!(self.slots[place].is_none(), "a free slot is empty");
-        self.size += slot.charge();
-        self.slots[place] = Some(slot);
+        self.size += charge;
+        self.slots[place] = Some(key);
         place
     }
 
-    /// Evicts the first unmarked block from the hand on. This takes at most two rounds, because the
+    /// Finds the first unmarked block from the hand on. This takes at most two rounds, because the
     /// first clears all marks and the lock is exclusive.
-    fn evict_one(&mut self) -> Key {
+    fn victim(&mut self, entries: &Entries) -> Key {
         assert!(self.size > 0, "there is a block to drop");
         loop {
             let place = self.hand % self.slots.len();
             self.hand = place + 1;
-            let Some(slot) = &mut self.slots[place] else { continue };
-            if std::mem::replace(slot.usage.get_mut(), Usage::Unmarked as u8) == Usage::Marked as u8
-            {
-                continue;
+            let Some(key) = self.slots[place] else { continue };
+            let usage = &entries[&key].usage;
+            if usage.swap(Usage::Unmarked as u8, Ordering::Relaxed) != Usage::Marked as u8 {
+                return key;
             }
-            return self.empty_slot(place);
         }
-    }
-
-    /// Returns the key of the block that was there.
-    fn empty_slot(&mut self, place: usize) -> Key {
-        let dropped = self.slots[place].take().expect("the slot is occupied");
-        self.free.push(place);
-        self.size -= dropped.charge();
-        dropped.key
     }
 }
 
@@ -437,6 +469,26 @@ mod tests {
             assert!(cache.get((9, 9)).is_none(), "the block exceeds the cache's capacity");
             assert!(cache.size() <= capacity);
         }
+    }
+
+    #[test]
+    fn large_blocks_use_the_room_of_other_shards_until_those_need_it() {
+        let capacity = 16 * SHARD_SIZE_MIN;
+        let cache = SharedBlocks::new(capacity);
+        let insert =
+            |key, len| cache.insert(key, &block(len), Usage::Unmarked, CachePriority::Normal);
+        for number in 0..24 {
+            insert((1, number), 300_000);
+        }
+        assert!((0..24).all(|number| cache.get((1, number)).is_some()));
+
+        for number in 0..4_000 {
+            insert((2, number), 4_000);
+            assert!(cache.size() <= capacity);
+        }
+        let sizes: Vec<_> = cache.shards.iter().map(|shard| shard.read().unwrap().size()).collect();
+        assert!(sizes.iter().all(|size| *size <= SHARD_SIZE_MIN), "{sizes:?}");
+        assert_eq!(sizes.iter().sum::<usize>(), cache.size());
     }
 
     #[test]
