@@ -329,13 +329,15 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
     ///
     /// The estimate includes deleted and overwritten values that are not compacted yet, and
     /// excludes the WAL. Large values and recent writes count with their uncompressed size. The
-    /// call reads a sample of a few dozen blocks in each level.
+    /// call reads at most a few dozen blocks in each level, and a repeated one reads none until
+    /// writes may have changed the result by a percent.
     pub fn estimate_size(&self, range: impl KeyRange<K>) -> Result<u64> {
         self.check_exists()?;
         Ok(self.store.engine()?.view().estimate_size(self.id, &self.rows_of(&range)?)?)
     }
 
-    /// Estimates the number of keys in `range`, from about a thousand lookups in each level.
+    /// Estimates the number of keys in `range`, from about a thousand lookups in each level. A
+    /// repeated call needs none until writes may have changed the result by a percent.
     ///
     /// Overwritten and deleted keys are not counted, but expired ones are until the store has
     /// deleted them. The result is exact for a range that has seen few writes, and otherwise

@@ -61,7 +61,7 @@ use sample::{Sampler, WriteSamples};
 use sorted::{SortedCells, Visibility};
 
 /// The estimated memory per cell besides its key and value, including unused slots in leaves.
-const CELL_OVERHEAD: usize = 112;
+pub(crate) const CELL_OVERHEAD: usize = 112;
 /// A value of up to this many bytes is copied into its leaf. A longer one is in a *chunk*, a buffer
 /// that it shares with other values of its entry.
 const SMALL_LEN_MAX: usize = 64;
@@ -189,6 +189,12 @@ impl Memtable {
     /// Returns a copy of the samples of the writes so far.
     pub(crate) fn samples(&self) -> WriteSamples {
         WriteSamples { puts: self.puts.sample(), deletes: self.deletes.sample() }
+    }
+
+    /// Returns whether a batch of several puts or several deletes has been inserted that a reader at
+    /// `at` does not see.
+    pub(crate) fn has_batch_after(&self, at: Index) -> bool {
+        self.puts.last_batch().max(self.deletes.last_batch()) > at
     }
 
     /// Hides the cells of the entries after `last`. No reader may be above that index yet.
@@ -596,7 +602,7 @@ impl Cursor for MemtableCursor {
         self.seek(&[], Index::NEWEST)
     }
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Result<()> {
         if self.at + 1 < self.run.len() {
             self.at += 1;
@@ -606,7 +612,7 @@ impl Cursor for MemtableCursor {
         Ok(())
     }
 
-    #[inline]
+    #[inline(always)]
     fn prev(&mut self) -> Result<()> {
         if self.at > 0 {
             self.at -= 1;
@@ -616,12 +622,12 @@ impl Cursor for MemtableCursor {
         Ok(())
     }
 
-    #[inline]
+    #[inline(always)]
     fn cell(&self) -> Option<Cell<'_>> {
         self.run.cell(self.at)
     }
 
-    #[inline]
+    #[inline(always)]
     fn share_value(&self, place: &mut Option<Value>) {
         self.run.share_value(self.at, place);
     }

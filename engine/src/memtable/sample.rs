@@ -28,6 +28,8 @@ pub(crate) struct WriteSamples {
 #[derive(Default)]
 pub(super) struct Sampler {
     count: AtomicU64,
+    /// The highest index of an entry that has added several writes.
+    last_batch: AtomicU64,
     /// A copy of the sample's threshold.
     zeros_min: AtomicU32,
     sample: Mutex<Sample>,
@@ -46,6 +48,10 @@ impl Sampler {
             return 0;
         }
 
+        if count > 1 {
+            self.last_batch.fetch_max(index.0, Ordering::Relaxed);
+        }
+
         let mut copied_len = 0;
         let before = self.count.fetch_add(count, Ordering::Relaxed);
         for (number, op) in (before + 1..).zip(ops) {
@@ -59,6 +65,10 @@ impl Sampler {
             }
         }
         copied_len
+    }
+
+    pub(super) fn last_batch(&self) -> Index {
+        Index(self.last_batch.load(Ordering::Relaxed))
     }
 
     /// Returns a copy of the sample so far.

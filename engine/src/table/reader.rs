@@ -411,7 +411,7 @@ impl Table {
 
     /// Returns whether a key of the file belongs to the table and is within `range`.
     pub(crate) fn has_in(&self, range: &FullRange, full_key: &[u8]) -> bool {
-        range.contains(full_key) && self.covers(full_key)
+        range.contains(full_key) && (self.meta.trimmed == 0 || self.covers(full_key))
     }
 
     /// Returns the numbers of the blocks that may overlap `range`.
@@ -442,10 +442,21 @@ impl Table {
         Ok(())
     }
 
-    /// Returns the bytes that a block takes in the file, with an equal share of the metadata.
-    pub(crate) fn stored_len(&self, number: usize) -> Result<usize> {
-        let extent = self.block_entry(number, ReadMode::Cached)?.extent;
-        Ok(extent.with_trailer().len() + self.metadata_range().len() / self.block_count())
+    /// Returns the bytes that some `blocks` take in the file, with their share of the metadata.
+    pub(crate) fn stored_len(&self, blocks: Range<usize>) -> Result<usize> {
+        if blocks.is_empty() {
+            return Ok(0);
+        }
+        let range_of = |number| {
+            self.block_entry(number, ReadMode::Cached).map(|entry| entry.extent.with_trailer())
+        };
+        let len = range_of(blocks.end - 1)?.end - range_of(blocks.start)?.start;
+        Ok(len + self.metadata_range().len() / self.block_count() * blocks.len())
+    }
+
+    /// Returns a number that identifies the table's blocks among those of all tables of the store.
+    pub(crate) fn owner(&self) -> u64 {
+        self.owner
     }
 
     /// Estimates the bytes of the file before `key`.

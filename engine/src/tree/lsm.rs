@@ -262,6 +262,7 @@ impl Tree {
             sealed: Vec::new(),
             keyspaces: Arc::clone(&version.keyspaces),
             version,
+            estimates: Arc::default(),
             applied_min: flushed,
             open_views: Arc::default(),
             missing: None,

@@ -18,10 +18,10 @@ use crate::stats::StripedCount;
 use crate::table::ReadMode;
 use crate::table::pointer;
 use crate::tree::dead_ranges::DeadRanges;
+use crate::tree::estimate::Memo;
 use crate::tree::scan::{Scan, Source};
 use crate::tree::visible::{Plan, Visible};
-use crate::types::key::full_key;
-use crate::types::key::{CellKind, Found, FullRange};
+use crate::types::key::{CellKind, Found, FullRange, with_full_key};
 use crate::types::keyspace::{KeyspaceName, Keyspaces};
 use crate::types::range_tombstones::{RangeTombstone, RangeTombstones};
 use crate::{Direction, Index, KeyspaceId, Pair, Range, Read, Result, ScanItem, Value, Wanted};
@@ -43,6 +43,8 @@ pub(crate) struct State {
     /// The key ranges that scans can skip. Shared with later states until a checkpoint is
     /// installed.
     pub dead_ranges: Arc<DeadRanges>,
+    /// The recent estimates of this state and of all others of the tree.
+    pub estimates: Arc<Memo>,
     /// The catalogue of keyspaces as of the last applied entry.
     pub keyspaces: Arc<Keyspaces>,
     /// The lowest index at which the state may be read. It is the index of the last entry or
@@ -78,14 +80,16 @@ impl State {
             return Ok(None);
         }
 
-        let full_key = full_key(keyspace, key);
-        let newest = self.newest_in(mode, &full_key, at)?;
-        match wanted {
-            Wanted::Value => self.visible_value(mode, &full_key, newest),
-            Wanted::Presence => {
-                Ok(self.visible_len(&full_key, newest)?.map(|_| Value::tail_of(Arc::default(), 0)))
+        with_full_key(keyspace, key, |full_key| {
+            let newest = self.newest_in(mode, full_key, at)?;
+            match wanted {
+                Wanted::Value => self.visible_value(mode, full_key, newest),
+                Wanted::Presence => {
+                    let len = self.visible_len(full_key, newest)?;
+                    Ok(len.map(|_| Value::tail_of(Arc::default(), 0)))
+                }
             }
-        }
+        })
     }
 
     /// Returns the value that a reader sees of `full_key`, given its newest visible cell.
@@ -318,8 +322,9 @@ impl View {
         if !self.has_keyspace(keyspace) {
             return Ok(None);
         }
-        let full_key = full_key(keyspace, key);
-        self.state.visible_len(&full_key, self.state.newest(&full_key, self.index)?)
+        with_full_key(keyspace, key, |full_key| {
+            self.state.visible_len(full_key, self.state.newest(full_key, self.index)?)
+        })
     }
 
     /// Looks up a keyspace by name, as of the view's index.

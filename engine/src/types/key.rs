@@ -32,6 +32,26 @@ pub(crate) fn full_key(keyspace: KeyspaceId, key: &[u8]) -> Vec<u8> {
     full
 }
 
+/// Passes a [`full_key`] to `read`. A key of a usual length needs no allocation.
+#[inline]
+#[expect(clippy::big_endian_bytes, reason = "keys must sort by keyspace")]
+pub(crate) fn with_full_key<T>(
+    keyspace: KeyspaceId,
+    key: &[u8],
+    read: impl FnOnce(&[u8]) -> T,
+) -> T {
+    let mut short = [0; 128];
+    let long;
+    read(if let Some(full) = short.get_mut(..KEYSPACE_LEN + key.len()) {
+        full[..KEYSPACE_LEN].copy_from_slice(&keyspace.0.to_be_bytes());
+        full[KEYSPACE_LEN..].copy_from_slice(key);
+        full
+    } else {
+        long = full_key(keyspace, key);
+        &long
+    })
+}
+
 /// Replaces the contents of `into` with a [`full_key`].
 #[expect(clippy::big_endian_bytes, reason = "keys must sort by keyspace")]
 pub(crate) fn write_full_key(into: &mut Vec<u8>, keyspace: KeyspaceId, key: &[u8]) {

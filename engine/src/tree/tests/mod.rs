@@ -21,6 +21,7 @@ use crate::{
 
 mod corruption;
 mod crash;
+mod estimates;
 mod install;
 mod model;
 mod range_deletions;
