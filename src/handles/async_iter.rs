@@ -66,7 +66,7 @@ struct Rows {
 
 impl Rows {
     /// Moves to the next key that has not expired, and returns whether there is one.
-    #[inline]
+    #[inline(always)]
     fn poll_advance(&mut self, context: &mut Context<'_>) -> Poll<Result<bool>> {
         let Self { scan, direction, waiting } = self;
         scan.check_open()?;
@@ -160,7 +160,7 @@ impl<K: KeyType, V: ValueType> AsyncIter<K, V> {
     }
 
     /// Moves to the next pair, and returns what `decode` makes of it.
-    #[inline]
+    #[inline(always)]
     fn poll_decoded<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -169,15 +169,16 @@ impl<K: KeyType, V: ValueType> AsyncIter<K, V> {
         let Some(Ok(rows)) = &mut self.rows else {
             return Poll::Ready(self.rows.take().and_then(Result::err).map(Err));
         };
-        let next = match ready!(rows.poll_advance(context)) {
-            Ok(true) => Some(decode(&rows.scan)),
-            end => end.err().map(Err),
+        let error = match ready!(rows.poll_advance(context)) {
+            Ok(true) => match decode(&rows.scan) {
+                Ok(decoded) => return Poll::Ready(Some(Ok(decoded))),
+                Err(error) => Some(error),
+            },
+            Ok(false) => None,
+            Err(error) => Some(error),
         };
-
-        if !matches!(next, Some(Ok(_))) {
-            self.rows = None;
-        }
-        Poll::Ready(next)
+        self.rows = None;
+        Poll::Ready(error.map(Err))
     }
 }
 

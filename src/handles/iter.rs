@@ -7,13 +7,13 @@ use std::marker::PhantomData;
 use strandline_engine::Direction;
 
 use super::scan::Scan;
-use crate::{Bytes, KeyType, Result, ValueType};
+use crate::{Bytes, Error, KeyType, Result, ValueType};
 
 /// An iterator over keys and values in key order. Use [`rev`](Iterator::rev) or
 /// [`next_back`](DoubleEndedIterator::next_back) to read from the end.
 ///
 /// It reads the store as it was when the iterator was created, borrows nothing, and can move to
-/// another thread. It ends after its first error, which is [`Closed`](crate::Error::Closed) once
+/// another thread. It ends after its first error, which is [`Error::Closed`] once
 /// the store has been [closed](crate::Db::close). Like a [`Snapshot`](crate::Snapshot), it keeps old
 /// data from being freed while it exists. It blocks on the disk, so async code should use an
 /// [`AsyncIter`](crate::AsyncIter).
@@ -84,29 +84,41 @@ impl<K: KeyType, V: ValueType> Iter<K, V> {
     }
 
     /// Moves to the next pair, and returns the scan that is on it.
-    #[inline]
+    #[inline(always)]
     fn advance(&mut self, direction: Direction) -> Option<Result<&Scan>> {
         let Ok(scan) = self.scan.as_mut()? else { return self.scan.take()?.err().map(Err) };
-        match scan.check_open().and_then(|()| scan.advance(direction)) {
+        if let Err(error) = scan.check_open() {
+            return self.end(Some(error));
+        }
+        match scan.advance(direction) {
             Ok(true) => self.scan.as_ref()?.as_ref().ok().map(Ok),
-            end => {
-                self.scan = None;
-                end.err().map(Err)
-            }
+            Ok(false) => self.end(None),
+            Err(error) => self.end(Some(error)),
         }
     }
 
-    #[inline]
+    /// Ends the iterator, and returns its last item.
+    #[inline(always)]
+    fn end<T>(&mut self, error: Option<Error>) -> Option<Result<T>> {
+        self.release();
+        error.map(Err)
+    }
+
+    #[cold]
+    fn release(&mut self) {
+        self.scan = None;
+    }
+
+    #[inline(always)]
     fn decode_next<T>(
         &mut self,
         direction: Direction,
         decode: impl FnOnce(&Scan) -> Result<T>,
     ) -> Option<Result<T>> {
-        let next = self.advance(direction)?.and_then(decode);
-        if next.is_err() {
-            self.scan = None;
+        match self.advance(direction)?.and_then(decode) {
+            Ok(decoded) => Some(Ok(decoded)),
+            Err(error) => self.end(Some(error)),
         }
-        Some(next)
     }
 }
 

@@ -88,7 +88,7 @@ impl Scan {
     }
 
     /// Fails if the store has been closed.
-    #[inline]
+    #[inline(always)]
     pub(super) fn check_open(&self) -> Result<()> {
         self.lifecycle.check()
     }
@@ -109,7 +109,7 @@ impl Scan {
     }
 
     /// Moves to the next key that has not expired, and returns whether there is one.
-    #[inline]
+    #[inline(always)]
     pub(super) fn advance(&mut self, direction: Direction) -> Result<bool> {
         loop {
             match self.step(direction, &mut { usize::MAX })? {
@@ -120,7 +120,7 @@ impl Scan {
     }
 
     /// Takes a step like [`Merge::step`]. It also pauses after a key that has expired.
-    #[inline]
+    #[inline(always)]
     pub(super) fn step(&mut self, direction: Direction, budget: &mut usize) -> Result<ScanStep> {
         match self.merge.step(direction, budget) {
             Ok(step) if self.recorder.is_none() && self.expiry.is_none() => Ok(step),
@@ -130,6 +130,7 @@ impl Scan {
     }
 
     /// Records a step of the merge, and hides its row if that has expired.
+    #[inline(never)]
     fn review(
         &mut self,
         direction: Direction,
@@ -180,14 +181,14 @@ impl Scan {
     }
 
     /// Returns the encoded key of the current pair.
-    #[inline]
+    #[inline(always)]
     pub(super) fn key(&self) -> &[u8] {
         let key = self.merge.key();
         if self.expiry.is_some() { &key[TAG_LEN..] } else { key }
     }
 
     /// Returns the encoded value of the current pair.
-    #[inline]
+    #[inline(always)]
     fn value(&self) -> Lent<'_> {
         match (&self.expiry, &self.renewed) {
             (None, _) => Lent { row: self.merge.value(), start: 0 },
@@ -197,12 +198,12 @@ impl Scan {
     }
 
     /// Returns the encoded key and value of the current pair.
-    #[inline]
+    #[inline(always)]
     pub(super) fn pair(&self) -> (&[u8], &[u8]) {
         (self.key(), self.value().bytes())
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn decode_key<K: KeyType>(&self) -> Result<K::Owned> {
         K::decode_key(self.key(), self.layout.name())
     }
@@ -215,7 +216,7 @@ impl Scan {
         Ok((self.decode_key::<K>()?, len))
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn decode_pair<K: KeyType, V: ValueType>(&self) -> Result<(K::Owned, V::Owned)> {
         let key = self.decode_key::<K>()?;
         let name = self.layout.name();

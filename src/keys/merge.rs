@@ -137,18 +137,18 @@ impl Merge {
     }
 
     /// Returns the key of the pair that the last step has found.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn key(&self) -> &[u8] {
         self.own.as_ref().map_or_else(|| self.stored().key(), |(key, _)| key)
     }
 
     /// Returns the value of that pair, unless it was skipped.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn read_value(&self) -> Option<&Value> {
         self.own.as_ref().map_or_else(|| self.stored().value(), |(_, value)| Some(value))
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn value(&self) -> &Value {
         self.read_value().expect("a scan that skips values is not asked for them")
     }
@@ -158,13 +158,13 @@ impl Merge {
         self.own.as_ref().map_or_else(|| self.stored().value_len(), |(_, value)| value.len())
     }
 
-    #[inline]
+    #[inline(always)]
     fn stored(&self) -> &Stored {
         let end = if self.direction == Direction::Forward { &self.front } else { &self.back };
         &end.as_ref().expect("a step has created its end").stored
     }
 
-    #[inline]
+    #[inline(always)]
     fn stored_mut(&mut self) -> &mut Stored {
         let is_forward = self.direction == Direction::Forward;
         let end = if is_forward { &mut self.front } else { &mut self.back };
@@ -191,7 +191,7 @@ impl Merge {
     }
 
     /// Moves to the next pair in `direction`. The deleted keys before it are charged to `budget`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn step(
         &mut self,
         direction: Direction,
@@ -200,20 +200,30 @@ impl Merge {
         if !self.is_direct || direction != self.direction {
             return self.step_merging(direction, budget);
         }
-        let step = self.stored_mut().step(budget);
-        self.is_behind = matches!(step, Ok(ScanStep::Found));
-        if !self.is_behind {
-            self.follow_stored(matches!(step, Ok(ScanStep::Paused)));
+        // Here and in the callers, the usual result is built anew. It is large because of its error,
+        // and a copy of it stalls the processor for as long as the whole step takes.
+        match self.stored_mut().step(budget) {
+            Ok(ScanStep::Found) => {
+                self.is_behind = true;
+                Ok(ScanStep::Found)
+            }
+            step => self.follow_stored(step),
         }
+    }
+
+    /// Updates the bounds after a direct step that has found no pair. The next step is not direct.
+    #[inline(never)]
+    fn follow_stored(&mut self, step: engine::Result<ScanStep>) -> engine::Result<ScanStep> {
+        self.remaining = match step {
+            Ok(ScanStep::Paused) => Bounds::of_range(self.stored().scan.rest()),
+            _ => Bounds::empty(),
+        };
+        self.is_behind = false;
+        self.is_direct = false;
         step
     }
 
-    /// Updates the bounds after a direct step that has found no pair.
-    fn follow_stored(&mut self, is_paused: bool) {
-        self.remaining =
-            if is_paused { Bounds::of_range(self.stored().scan.rest()) } else { Bounds::empty() };
-    }
-
+    #[inline(never)]
     fn step_merging(
         &mut self,
         direction: Direction,
@@ -433,32 +443,39 @@ impl Stored {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn step(&mut self, budget: &mut usize) -> engine::Result<ScanStep> {
-        if self.may_wait { self.scan.step(budget) } else { self.step_without_waiting(budget) }
-    }
-
-    fn step_without_waiting(&mut self, budget: &mut usize) -> engine::Result<ScanStep> {
+        if self.may_wait {
+            return self.scan.step(budget);
+        }
         assert!(!self.has_missed, "the rows after a miss are supplied before the next step");
-        if self.row.is_some() || !self.supplied.is_empty() {
-            self.row = self.supplied.pop_front().transpose()?;
-            if self.row.is_some() {
-                return Ok(ScanStep::Found);
-            }
+        if (self.row.is_some() || !self.supplied.is_empty()) && self.take_supplied()? {
+            return Ok(ScanStep::Found);
         }
 
-        let step = self.scan.step(budget);
-        self.has_missed = matches!(step, Err(engine::Error::NotInMemory(_)));
-        if self.has_missed { Ok(ScanStep::Paused) } else { step }
+        match self.scan.step(budget) {
+            Ok(step) => Ok(step),
+            Err(engine::Error::NotInMemory(_)) => {
+                self.has_missed = true;
+                Ok(ScanStep::Paused)
+            }
+            Err(error) => Err(error),
+        }
     }
 
-    #[inline]
+    /// Moves to the next supplied row, and returns whether there is one.
+    fn take_supplied(&mut self) -> engine::Result<bool> {
+        self.row = self.supplied.pop_front().transpose()?;
+        Ok(self.row.is_some())
+    }
+
+    #[inline(always)]
     fn key(&self) -> &[u8] {
         let key = self.row.as_ref().map_or_else(|| self.scan.key(), |row| Some(&row.key));
         key.expect("a step has found a pair")
     }
 
-    #[inline]
+    #[inline(always)]
     fn value(&self) -> Option<&Value> {
         self.row.as_ref().map_or_else(|| self.scan.value(), |row| row.value.as_ref())
     }

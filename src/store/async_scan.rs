@@ -57,7 +57,7 @@ impl AsyncScan {
     }
 
     /// Returns the budget for the next step of `merge`, once that may be taken.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn poll_budget(
         &mut self,
         context: &mut Context<'_>,

@@ -89,8 +89,8 @@ impl LevelCursor {
     fn step(&mut self, direction: Direction) -> Result<()> {
         let Some((_, cursor)) = &mut self.current else { return Ok(()) };
         let moved = if direction == Direction::Forward { cursor.next() } else { cursor.prev() };
-        if cursor.is_valid() {
-            return moved;
+        if moved.is_ok() && cursor.is_valid() {
+            return Ok(());
         }
         moved.inspect_err(|_| self.current = None)?;
         self.settle(direction)
@@ -115,22 +115,22 @@ impl Cursor for LevelCursor {
         self.settle(Direction::Forward)
     }
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Result<()> {
         self.step(Direction::Forward)
     }
 
-    #[inline]
+    #[inline(always)]
     fn prev(&mut self) -> Result<()> {
         self.step(Direction::Backward)
     }
 
-    #[inline]
+    #[inline(always)]
     fn cell(&self) -> Option<Cell<'_>> {
         self.current.as_ref()?.1.cell()
     }
 
-    #[inline]
+    #[inline(always)]
     fn share_value(&self, place: &mut Option<Value>) {
         self.current.as_ref().expect("an invalid cursor has no value").1.share_value(place);
     }

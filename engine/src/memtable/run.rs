@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::cells::Cells;
+use crate::types::bytes::prefetch;
 use crate::types::key::{Cell, CellKind};
 use crate::{Index, Value};
 
@@ -15,7 +16,7 @@ use crate::{Index, Value};
 const COPIED_LEN_MAX: usize = 512;
 
 /// A new buffer has this many bytes for each cell.
-const CELL_CAPACITY: usize = 160;
+const CELL_CAPACITY: usize = 128;
 
 /// Copies of cells, in order.
 #[derive(Default)]
@@ -48,7 +49,7 @@ impl Run {
     }
 
     /// Borrows the cell at `position`, if there is one.
-    #[inline]
+    #[inline(always)]
     pub(super) fn cell(&self, position: usize) -> Option<Cell<'_>> {
         let CopiedCell { index, kind, key, end, long_value } = self.cells.get(position)?;
         let bytes = self.bytes();
@@ -57,7 +58,7 @@ impl Run {
     }
 
     /// Sets `place` to the value of the cell at `position`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn share_value(&self, position: usize, place: &mut Option<Value>) {
         let cell = &self.cells[position];
         match (&cell.long_value, &self.buffer) {
@@ -95,8 +96,18 @@ impl RunWriter<'_> {
         self.bytes.len()
     }
 
-    /// Appends a copy of a cell of a leaf.
+    /// Prefetches what [`copy_from`](Self::copy_from) will copy of these cells of a leaf.
     #[inline]
+    pub(super) fn prefetch(&self, leaf: &Cells, numbers: impl Iterator<Item = usize>) {
+        for number in numbers {
+            let Cell { key, value, .. } = leaf.cell(number);
+            prefetch(key.get(..1).unwrap_or_default());
+            prefetch(if value.len() <= COPIED_LEN_MAX { value } else { &[] });
+        }
+    }
+
+    /// Appends a copy of a cell of a leaf.
+    #[inline(always)]
     pub(super) fn copy_from(&mut self, leaf: &Cells, number: usize) {
         let Cell { key, index, kind, value } = leaf.cell(number);
         let start = self.bytes.len();

@@ -199,6 +199,9 @@ impl SortedCells {
         run: &mut RunWriter<'_>,
         len_max: usize,
     ) {
+        let ahead = (position..self.len()).take(len_max - run.len());
+        run.prefetch(&self.cells, ahead.map(|position| self.number(position)));
+
         while position < self.len() && run.len() < len_max {
             let number = self.number(position);
             if self.cells.index(number) <= last {
@@ -219,6 +222,9 @@ impl SortedCells {
         run: &mut RunWriter<'_>,
         len_max: usize,
     ) {
+        let ahead = (0..end).rev().take(len_max - run.len());
+        run.prefetch(&self.cells, ahead.map(|position| self.number(position)));
+
         while end > 0 && run.len() < len_max {
             end -= 1;
             if self.is_shadowed(end, at) {

@@ -16,9 +16,17 @@ use super::load::ReadMode;
 use super::read_ahead::ReadAhead;
 use super::reader::Table;
 use super::window::Window;
+use crate::types::bytes::prefetch;
 use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind};
 use crate::{Index, Result, Value};
+
+/// A scan prefetches whole blocks from the cache once it has loaded this many since its seek. A short
+/// scan would not read most of them.
+const LOADS_BEFORE_PREFETCH: usize = 2;
+
+/// It prefetches no longer block, because the CPU cache would not keep it.
+const PREFETCHED_LEN_MAX: usize = 16 << 10;
 
 /// A cursor over one table.
 #[derive(Debug)]
@@ -26,6 +34,8 @@ pub(crate) struct TableCursor {
     table: Arc<Table>,
     mode: ReadMode,
     read_ahead: ReadAhead,
+    /// The number of blocks that were loaded since the last seek.
+    loads: usize,
     /// The part of the file that is being read, if the cursor bypasses the cache.
     window: Window,
     /// The last block that such a cursor has loaded. The next one reuses its memory.
@@ -78,6 +88,7 @@ impl TableCursor {
             table,
             mode,
             read_ahead: ReadAhead::default(),
+            loads: 0,
             window: Window::default(),
             buffer: None,
             at: None,
@@ -109,7 +120,12 @@ impl TableCursor {
         // A scan that does not wait starts again with a new cursor after each miss, so only the
         // table can see that it is sequential.
         let read_ahead = (self.mode != ReadMode::InMemory).then_some(&self.read_ahead);
-        self.table.block(number, self.mode, read_ahead)
+        let block = self.table.block(number, self.mode, read_ahead)?;
+        if self.loads >= LOADS_BEFORE_PREFETCH && block.len() <= PREFETCHED_LEN_MAX {
+            prefetch(&block);
+        }
+        self.loads += 1;
+        Ok(block)
     }
 
     /// Returns the number of the current block, or `None` if the cursor is invalid.
@@ -163,15 +179,10 @@ impl TableCursor {
     fn enter_last_of(&mut self, number: usize) -> Result<()> {
         self.at = None;
         let bytes = self.load(number)?;
-        self.enter_last_before(number, bytes, usize::MAX)
-    }
-
-    /// Moves to the last cell that starts before `end`, which must not be 0.
-    fn enter_last_before(&mut self, number: usize, bytes: Arc<Vec<u8>>, end: usize) -> Result<()> {
         let malformed = |malformed| self.table.malformed(number, malformed);
         let block = Block::new(&bytes).map_err(malformed)?;
         let cells_len = block.cells_len();
-        let found = block.last_before(end.min(cells_len), &mut self.key);
+        let found = block.last_before(cells_len, &mut self.key);
         let (offset, cell) = found.map_err(malformed)?;
         let cell = cell.into();
         self.at = Some(Position { number, bytes, cells_len, offset, cell });
@@ -182,6 +193,7 @@ impl TableCursor {
 impl Cursor for TableCursor {
     fn seek(&mut self, key: &[u8], index: Index) -> Result<()> {
         self.at = None;
+        self.loads = 0;
         if self.is_trimmed_off(key) {
             return self.first();
         }
@@ -223,7 +235,7 @@ impl Cursor for TableCursor {
         self.seek(&table.meta().smallest, Index::NEWEST)
     }
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Result<()> {
         let Some(at) = &mut self.at else { return Ok(()) };
         let number = at.number;
@@ -242,10 +254,21 @@ impl Cursor for TableCursor {
     }
 
     fn prev(&mut self) -> Result<()> {
-        match self.at.take() {
-            Some(at) if at.offset > 0 => self.enter_last_before(at.number, at.bytes, at.offset)?,
-            Some(at) if at.number > 0 => self.enter_last_of(at.number - 1)?,
-            Some(_) | None => return Ok(()),
+        let Some(at) = &mut self.at else { return Ok(()) };
+        let number = at.number;
+        if at.offset > 0 {
+            let block = Block::new(&at.bytes);
+            match block.and_then(|block| block.last_before(at.offset, &mut self.key)) {
+                Ok((offset, cell)) => {
+                    at.offset = offset;
+                    at.cell = cell.into();
+                }
+                Err(malformed) => return self.fail(number, malformed),
+            }
+        } else {
+            self.at = None;
+            let Some(previous) = number.checked_sub(1) else { return Ok(()) };
+            self.enter_last_of(previous)?;
         }
 
         if self.is_trimmed_off(&self.key) {
@@ -254,7 +277,7 @@ impl Cursor for TableCursor {
         Ok(())
     }
 
-    #[inline]
+    #[inline(always)]
     fn cell(&self) -> Option<Cell<'_>> {
         let at = self.at.as_ref()?;
         let value = at.bytes.as_slice().get(at.cell.value.clone()).unwrap_or(&[]);
@@ -262,7 +285,7 @@ impl Cursor for TableCursor {
         Some(Cell { key: &self.key, index, kind: at.cell.kind, value })
     }
 
-    #[inline]
+    #[inline(always)]
     fn share_value(&self, place: &mut Option<Value>) {
         let at = self.at.as_ref().expect("the cursor is on a cell");
         Value::share(place, &at.bytes, at.cell.value.clone());

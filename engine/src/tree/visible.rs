@@ -183,14 +183,14 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
         if self.stage != Stage::Running && !self.start()? {
             return Ok(Step::Ended);
         }
-        let step = match self.plan.direction {
+
+        // Any return but that of a pair or a pause ends the scan. Setting that beforehand spares an
+        // inspection of the result, after which the processor would stall on copying it.
+        self.stage = Stage::Ended;
+        match self.plan.direction {
             Direction::Forward => self.advance::<true>(skips_left),
             Direction::Backward => self.advance::<false>(skips_left),
-        };
-        if !matches!(step, Ok(Step::Found | Step::Paused)) {
-            self.stage = Stage::Ended;
         }
-        step
     }
 
     /// Seeks to the start of the range, unless the scan has ended. Returns whether it is running.
@@ -209,7 +209,6 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
             Direction::Forward => self.cursor.seek(&range.start, Index::NEWEST)?,
             Direction::Backward => self.cursor.seek_before(&range.end, Index::NEWEST)?,
         }
-        self.stage = Stage::Running;
         Ok(true)
     }
 
@@ -224,6 +223,7 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
             self.key.clear();
             self.key.extend_from_slice(cell.key);
             if *skips_left == 0 {
+                self.stage = Stage::Running;
                 return Ok(Step::Paused);
             }
 
@@ -233,6 +233,7 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
                 && !(self.has_range_tombstones && self.state.hides(&self.key, newest.index))
             {
                 self.arrive_at(newest)?;
+                self.stage = Stage::Running;
                 return Ok(Step::Found);
             }
             *skips_left -= 1;

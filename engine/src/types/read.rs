@@ -59,7 +59,7 @@ impl Value {
 
     /// Sets `place` to `range` of `buffer`. If it has a part of that buffer already, as it usually
     /// does in a scan, no reference count is written.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn share(
         place: &mut Option<Self>,
         buffer: &Arc<Vec<u8>>,

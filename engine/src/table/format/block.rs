@@ -29,11 +29,15 @@ use std::ops::Range;
 
 use super::partition_point;
 use crate::Index;
+use crate::types::bytes::prefetch;
 use crate::types::key::{Cell, CellKind, SHORT_KEY_LEN_MAX, common_prefix_len, compare, padded};
 
 /// The usual number of cells between restart points. A smaller interval shortens scans, and costs
 /// eight bytes plus an uncompressed key per restart point. Readers do not depend on it.
 const RESTART_INTERVAL: usize = 4;
+
+/// A search prefetches the cells between two restart points if they have at most this many bytes.
+const PREFETCHED_LEN_MAX: usize = 1024;
 
 /// The length of each number in the arrays and the tail.
 const NUMBER_LEN: usize = size_of::<u32>();
@@ -198,11 +202,13 @@ impl<'a> Block<'a> {
     /// # Errors
     ///
     /// If the tail is malformed.
+    #[inline(always)]
     pub(in crate::table) fn new(bytes: &'a [u8]) -> Result<Self, Malformed> {
         Self::split(bytes)
             .ok_or(Malformed { offset: bytes.len(), expected: "an array of restarts" })
     }
 
+    #[inline(always)]
     fn split(bytes: &'a [u8]) -> Option<Self> {
         let (rest, count) = bytes.split_last_chunk()?;
         let (rest, lead) = rest.split_last_chunk()?;
@@ -220,12 +226,13 @@ impl<'a> Block<'a> {
     }
 
     /// Decodes the cell at `offset`.
+    #[inline(always)]
     pub(in crate::table) fn cell_at(&self, offset: usize) -> Result<EncodedCell<'a>, Malformed> {
         decode_cell(self.cells, offset).ok_or(Malformed { offset, expected: "a cell" })
     }
 
     /// Decodes the cell at `offset`, and turns `key` from the previous key into this cell's key.
-    #[inline]
+    #[inline(always)]
     pub(in crate::table) fn step(
         &self,
         offset: usize,
@@ -234,11 +241,22 @@ impl<'a> Block<'a> {
         step(self.cells, offset, key)
     }
 
+    #[inline]
     fn restart_offset(&self, restart: usize) -> usize {
         // An offset that does not fit `usize` fails the bounds check like any other.
         usize::try_from(u32::from_le_bytes(self.restarts[restart])).unwrap_or(usize::MAX)
     }
 
+    /// Returns the offset at which the cells of a restart point end.
+    #[inline]
+    fn interval_end(&self, restart: usize) -> usize {
+        match self.restarts.get(restart + 1) {
+            Some(_) => self.restart_offset(restart + 1),
+            None => self.cells.len(),
+        }
+    }
+
+    #[inline(always)]
     fn restart_cell(&self, restart: usize) -> Result<EncodedCell<'a>, Malformed> {
         let offset = self.restart_offset(restart);
         match decode_cell(self.cells, offset) {
@@ -248,6 +266,7 @@ impl<'a> Block<'a> {
     }
 
     /// Returns the last cell that starts before `end` with its offset, and stores its key in `key`.
+    #[inline(always)]
     pub(in crate::table) fn last_before(
         &self,
         end: usize,
@@ -260,7 +279,7 @@ impl<'a> Block<'a> {
 
         key.clear();
         loop {
-            let cell = self.step(offset, key)?;
+            let cell = step(self.cells, offset, key)?;
             if cell.value.end >= end {
                 return Ok((offset, cell));
             }
@@ -287,10 +306,7 @@ impl<'a> Block<'a> {
 
         let mut matched = common_prefix_len(first.suffix, key);
         let mut offset = first.value.end;
-        let end = match self.restarts.get(restart + 1) {
-            Some(_) => self.restart_offset(restart + 1),
-            None => self.cells.len(),
-        };
+        let end = self.interval_end(restart);
 
         while offset < end {
             let cell = self.cell_at(offset)?;
@@ -337,6 +353,8 @@ impl<'a> Block<'a> {
         })?;
 
         let restart = low.saturating_sub(1);
+        let interval = self.cells.get(self.restart_offset(restart)..self.interval_end(restart));
+        prefetch(interval.filter(|cells| cells.len() <= PREFETCHED_LEN_MAX).unwrap_or_default());
         let cell = self.restart_cell(restart)?;
         // The search above is valid only if the key has the block's common prefix. Check that with
         // the cell found, which the scan needs next anyway.
