@@ -1,8 +1,8 @@
 //! The async iterator.
 //!
-//! It drives the same `Scan` as a blocking iterator, but that scan pauses instead of waiting for the
-//! disk, and an `AsyncScan` then reads ahead for it. A row counts as read in a transaction only once
-//! the `Scan` has moved to it.
+//! It drives the same `Scan` as a blocking iterator, but that scan pauses instead of waiting for
+//! the disk, and an `AsyncScan` then reads ahead for it. A row counts as read in a transaction only
+//! once the `Scan` has moved to it.
 
 use std::future::poll_fn;
 use std::marker::PhantomData;

@@ -14,8 +14,8 @@ use crate::{Bytes, Error, KeyType, Result, ValueType};
 ///
 /// It reads the store as it was when the iterator was created, borrows nothing, and can move to
 /// another thread. It ends after its first error, which is [`Error::Closed`] once
-/// the store has been [closed](crate::Db::close). Like a [`Snapshot`](crate::Snapshot), it keeps old
-/// data from being freed while it exists. It blocks on the disk, so async code should use an
+/// the store has been [closed](crate::Db::close). Like a [`Snapshot`](crate::Snapshot), it keeps
+/// old data from being freed while it exists. It blocks on the disk, so async code should use an
 /// [`AsyncIter`](crate::AsyncIter).
 ///
 /// Each key of bytes costs an allocation, which [`next_ref`](Iter::next_ref) avoids.

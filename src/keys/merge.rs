@@ -7,9 +7,9 @@
 //! Most scans have no overlay and use one end. Their steps are *direct*: they go straight to the
 //! engine's scan, and the bounds catch up only when someone needs them.
 //!
-//! A step has a *budget*, in units of one small row or one deleted key, and pauses when that is used
-//! up. A merge that must not wait for the disk also pauses where it would have to. Its caller then
-//! reads the next rows on another thread (see `store::async_scan`), and supplies them.
+//! A step has a *budget*, in units of one small row or one deleted key, and pauses when that is
+//! used up. A merge that must not wait for the disk also pauses where it would have to. Its caller
+//! then reads the next rows on another thread (see `store::async_scan`), and supplies them.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -200,8 +200,8 @@ impl Merge {
         if !self.is_direct || direction != self.direction {
             return self.step_merging(direction, budget);
         }
-        // Here and in the callers, the usual result is built anew. It is large because of its error,
-        // and a copy of it stalls the processor for as long as the whole step takes.
+        // Here and in the callers, the usual result is built again. It is large because of its
+        // error, and a copy of it stalls the processor for as long as the whole step takes.
         match self.stored_mut().step(budget) {
             Ok(ScanStep::Found) => {
                 self.is_behind = true;
@@ -330,8 +330,8 @@ struct End {
     progress: Progress,
 }
 
-/// What an end has found since the merge was started. In the nested options, the outer `None` means
-/// that it has to be looked up.
+/// The findings of an end since the merge was started. In the nested options, the outer `None`
+/// means that it has to be looked up.
 #[derive(Default)]
 struct Progress {
     is_started: bool,

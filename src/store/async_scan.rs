@@ -32,8 +32,8 @@ use crate::Result;
 use crate::keys::merge::{Batch, Merge, Row, Unread, spend};
 use crate::keys::range::Bounds;
 
-/// The budget of the largest batch, and of a task between two yields. A batch thus has at most 1 MiB
-/// and one more row.
+/// The budget of the largest batch, and of a task between two yields. A batch thus has at most 1
+/// MiB and one more row.
 const UNITS_MAX: usize = 1024;
 
 /// The budget of the first batch.

@@ -191,8 +191,8 @@ impl Memtable {
         WriteSamples { puts: self.puts.sample(), deletes: self.deletes.sample() }
     }
 
-    /// Returns whether a batch of several puts or several deletes has been inserted that a reader at
-    /// `at` does not see.
+    /// Returns whether a batch of several puts or several deletes has been inserted that a reader
+    /// at `at` does not see.
     pub(crate) fn has_batch_after(&self, at: Index) -> bool {
         self.puts.last_batch().max(self.deletes.last_batch()) > at
     }

@@ -5,9 +5,9 @@
 //! finds an unmarked block. A hit therefore needs only a shared lock. New blocks start unmarked, so
 //! a large scan mostly evicts its own blocks.
 //!
-//! A shard has room for only a few large blocks, so chance would overfill some shards of a cache that
-//! is mostly empty. For such a block, a shard may therefore *borrow* the free capacity of the others.
-//! It is cut back to its own part when the cache as a whole is full.
+//! A shard has room for only a few large blocks, so chance would overfill some shards of a cache
+//! that is mostly empty. For such a block, a shard may therefore *borrow* the free capacity of the
+//! others. It is cut back to its own part when the cache as a whole is full.
 //!
 //! Each [priority](CachePriority) has a clock of its own in every shard. A block is evicted from
 //! the lowest priority that holds more than an eighth of the shard, so that no keyspace is left

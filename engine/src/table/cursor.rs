@@ -21,8 +21,8 @@ use crate::types::cursor::Cursor;
 use crate::types::key::{Cell, CellKind};
 use crate::{Index, Result, Value};
 
-/// A scan prefetches whole blocks from the cache once it has loaded this many since its seek. A short
-/// scan would not read most of them.
+/// A scan prefetches whole blocks from the cache once it has loaded this many since its seek. A
+/// short scan would not read most of them.
 const LOADS_BEFORE_PREFETCH: usize = 2;
 
 /// It prefetches no longer block, because the CPU cache would not keep it.

@@ -193,7 +193,7 @@ impl<S: Deref<Target = State>, C: Cursor> Visible<S, C> {
         }
     }
 
-    /// Seeks to the start of the range, unless the scan has ended. Returns whether it is running.
+    /// Seeks to the start of the range, unless the scan has ended. Returns whether it goes on.
     #[inline(never)]
     fn start(&mut self) -> Result<bool> {
         if std::mem::replace(&mut self.stage, Stage::Ended) == Stage::Ended {

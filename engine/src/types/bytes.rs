@@ -3,8 +3,8 @@
 /// The length of a line of the CPU cache on most processors.
 const CACHE_LINE_LEN: usize = 64;
 
-/// Loads `bytes` into the CPU cache. These loads overlap, while those of a decoder each wait for the
-/// previous one, which tells where the next is.
+/// Loads `bytes` into the CPU cache. These loads overlap, while those of a decoder each wait for
+/// the previous one, which tells where the next is.
 #[inline]
 pub(crate) fn prefetch(bytes: &[u8]) {
     let lines = bytes.iter().step_by(CACHE_LINE_LEN).fold(0, |sum, byte| sum ^ byte);

@@ -1,8 +1,8 @@
 //! Remembers estimates, so that a repeated call reads nothing.
 //!
-//! An estimate is reused while the tables and the range deletions are the same, and the memtable has
-//! grown too little to change it by a percent. The samples of a new one would err by more than that.
-//! A small estimate may be exact, so any write makes it outdated.
+//! An estimate is reused while the tables and the range deletions are the same, and the memtable
+//! has grown too little to change it by a percent. The samples of a new one would err by more than
+//! that. A small estimate may be exact, so any write makes it outdated.
 //!
 //! The memo affects only speed, so it is simply emptied when it is full.
 

@@ -138,8 +138,9 @@ fn len_of(cell: &Cell<'_>) -> usize {
     cell.key.len() + cell.value.len()
 }
 
-/// Estimates the bytes of `range` in a table that it covers in part, including the large values that
-/// its pointers refer to. The block index has the size of all blocks between the first and the last.
+/// Estimates the bytes of `range` in a table that it covers in part, including the large values
+/// that its pointers refer to. The block index has the size of all blocks between the first and the
+/// last.
 fn size_in_table(table: &Table, range: &FullRange, memo: &Memo) -> Result<f64> {
     let blocks = table.blocks_of(range)?;
     if blocks.len() <= 2 {
@@ -192,8 +193,8 @@ fn pointed_by(table: &Table, blocks: std::ops::Range<usize>, memo: &Memo) -> Res
     Ok(sum)
 }
 
-/// Returns the offset of the sample in an interval of `len` numbers. A fixed one could coincide with
-/// a periodic pattern in the keys.
+/// Returns the offset of the sample in an interval of `len` numbers. A fixed one could coincide
+/// with a periodic pattern in the keys.
 fn offset_in(stratum: usize, len: usize) -> usize {
     crate::table::hash(&stratum.to_le_bytes()) as usize % len
 }
