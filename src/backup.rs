@@ -92,9 +92,19 @@ impl Db {
 /// or the disk fails. A directory with an unfinished restore cannot be opened, but can be restored
 /// into again.
 pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<Restored> {
+    restore_with(target, dir.as_ref(), point, &Progress::default())
+}
+
+/// Like [`restore`], for a caller that watches or cancels it.
+#[doc(hidden)]
+pub fn restore_with(
+    target: &Target,
+    dir: &Path,
+    point: &Point,
+    progress: &Progress,
+) -> Result<Restored> {
     // A target has one archive for each replication group, and a local store is a single group.
     let archive = target.only_store()?.remove(0);
-    let dir = dir.as_ref();
     strandline_engine::refuse_empty_path(dir)?;
     let mut options = EngineOptions::default();
     let (disk, dir) = match testing::disk_for(dir) {
@@ -115,8 +125,7 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
         EMBEDDED => Ok(None),
         _ => Err(backup.of_another_program(EMBEDDED)),
     };
-    let progress = Progress::default();
-    let restored = restore.group(&archive, point, options.clone(), machine, &progress)?;
+    let restored = restore.group(&archive, point, options.clone(), machine, progress)?;
     gap::leave(&disk, &dir, options, CopyKind::Local(Position(restored.index.0)))?;
 
     // `None`, because a local store has no cluster layout to save in the directory.

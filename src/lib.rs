@@ -110,6 +110,8 @@ mod statistics;
 mod store;
 pub mod testing;
 
+#[doc(hidden)]
+pub use bulk::definition::Definition;
 pub use bulk::ingest::Ingestion;
 pub use changes::{Change, ChangeFeed, Commit, Position};
 pub use db::Db;

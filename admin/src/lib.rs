@@ -2,11 +2,14 @@
 //! `verify` and `repair`.
 //!
 //! Two programs have them: `store-admin`, which needs only the library, and the server's binary.
-//! Each passes an [`Owner`], which deals with the files that only a server has.
+//! Each passes an [`Owner`], which deals with the files that only a server has. Only `store-admin`
+//! has the [`DataCommand`]s.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `doctor`, `inspect`, `verify`, `repair` | the subcommands |
+//! | `data` | shows, dumps, loads and salvages the data of a store |
+//! | `backup` | lists, verifies and restores backups; needs the feature `replicated` |
 //! | `store` | finds and locks a store, and tells which kind of directory it is in |
 //! | `node` | checks the files of a node of a cluster; needs the feature `replicated` |
 //! | `owner` | the part of a check that depends on the program |
@@ -17,7 +20,10 @@
 
 #![deny(clippy::print_stdout)]
 
+#[cfg(feature = "replicated")]
+pub mod backup;
 mod corruption;
+mod data;
 mod doctor;
 mod inspect;
 #[cfg(feature = "replicated")]
@@ -31,11 +37,12 @@ use clap::Subcommand;
 use strandline_cli_common::error::Result;
 
 pub use corruption::Corruption;
+pub use data::DataCommand;
 pub use doctor::DoctorArgs;
 pub use inspect::InspectArgs;
 pub use owner::{Library, OwnFiles, Owner, lacks_feature};
 pub use repair::{REPLACE_NODE, RepairArgs};
-pub use store::{OfflineStore, SERVER_KEYSPACES};
+pub use store::{OfflineStore, SERVER_KEYSPACES, refuse_nested};
 pub use verify::VerifyArgs;
 
 // Clap would take a doc comment for the description of the program that includes these.

@@ -129,6 +129,17 @@ pub struct OfflineStore {
 impl OfflineStore {
     /// Finds and locks the store. Fails if there is none, or if it is open or partly restored.
     pub(crate) fn open(args: &StoreArgs) -> Result<OfflineStore> {
+        let mut store = OfflineStore::find(args)?;
+        store._map_lock = lock(&store.dir.join(MAP_LOCK_FILE))?;
+        store.lock = lock(&store.log().join(LOCK_FILE))?;
+
+        // The part that has been restored is valid, and may be empty.
+        Engine::refuse_incomplete_restore(&*store.disk, &store.dir)?;
+        Ok(store)
+    }
+
+    /// Finds the store without locking it, to tell which kind of directory it is in.
+    pub(crate) fn find(args: &StoreArgs) -> Result<OfflineStore> {
         let dir = args.dir.clone();
         let group = args.group();
         let scope = args.scope;
@@ -140,12 +151,7 @@ impl OfflineStore {
         }
 
         let disk = reading_disk(&dir)?;
-        let _map_lock = lock(&dir.join(MAP_LOCK_FILE))?;
-        let lock = lock(&group.log_dir(&dir).join(LOCK_FILE))?;
-
-        // The part that has been restored is valid, and may be empty.
-        Engine::refuse_incomplete_restore(&*disk, &dir)?;
-        Ok(OfflineStore { dir, group, scope, is_of_node, disk, lock, _map_lock })
+        Ok(OfflineStore { dir, group, scope, is_of_node, disk, lock: None, _map_lock: None })
     }
 
     /// Locks the directory `dir` of a stopped store or node, whichever groups it has.
@@ -352,6 +358,28 @@ fn check_exists(dir: &Path, group: GroupId, stored: &[GroupId]) -> Result<()> {
         dir.display()
     );
     Err(Error::Refused { reason })
+}
+
+/// Refuses a destination among the files of a store or of an archive. Their owner would take the
+/// new files for its own, and could delete them or fail on them.
+pub fn refuse_nested(destination: &Path) -> Result<()> {
+    let has = |dir: &Path, names: [&str; 2]| names.iter().all(|name| dir.join(name).is_dir());
+    let is_owned = |dir: &&Path| {
+        let entries = || std::fs::read_dir(dir).into_iter().flatten().flatten();
+        has(dir, ["backups", "heads"])
+            || dir.ends_with("groups") && entries().any(|one| has(&one.path(), ["log", "state"]))
+    };
+
+    let path = std::path::absolute(destination).unwrap_or_else(|_| destination.into());
+    let existing = path.ancestors().find_map(|dir| dir.canonicalize().ok()).unwrap_or_default();
+    let Some(owner) = existing.ancestors().find(is_owned) else { return Ok(()) };
+    let reason = format!(
+        "{} is inside {}, which holds the files of a store or of its backups; choose a directory \
+         outside it",
+        destination.display(),
+        owner.display()
+    );
+    Err(Error::Usage { reason })
 }
 
 /// Opens a disk for reading. Naming the sync method skips the probe, so nothing is written.

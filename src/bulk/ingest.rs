@@ -27,7 +27,7 @@ use strandline_engine::{Ingest, IngestSource, KeyspaceId, Op, OpKind, TableInges
 use crate::bulk::deleted_ranges::DeletedRanges;
 use crate::bulk::temporary::Temporary;
 use crate::handles::closure;
-use crate::keys::layout::{Layout, split_index_key};
+use crate::keys::layout::{Deadline, Layout, split_index_key};
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::store::cleaning::abandoned;
@@ -167,6 +167,18 @@ impl Ingestion {
         ttl: Duration,
     ) -> Result<()> {
         self.add(keyspace, Extent::Key, |batch| batch.put_with_ttl(keyspace, key, value, ttl))
+    }
+
+    /// Sets `key` to `value` until a time in milliseconds since the Unix epoch, for `store-admin`.
+    #[doc(hidden)]
+    pub fn put_until(
+        &mut self,
+        keyspace: &Keyspace,
+        key: &[u8],
+        value: &[u8],
+        ms: u64,
+    ) -> Result<()> {
+        self.add(keyspace, Extent::Key, |batch| batch.put_until(keyspace, key, value, Deadline(ms)))
     }
 
     /// Deletes `key`.

@@ -179,6 +179,16 @@ impl Batch {
         ttl: Duration,
     ) -> Result<()> {
         let deadline = self.store.deadline(ttl, || self.store.now_ms())?;
+        self.put_until(keyspace, key, value, deadline)
+    }
+
+    pub(crate) fn put_until<K, V: ValueType>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        key: impl AsKey<K>,
+        value: impl AsValue<V>,
+        deadline: Deadline,
+    ) -> Result<()> {
         self.write(keyspace, Edit::Put(key.to_key()?, &value.to_value()?, Some(deadline)))
     }
 

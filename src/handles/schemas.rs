@@ -204,6 +204,18 @@ pub(crate) fn copy(store: &Arc<Store>, from: KeyspaceId, to: KeyspaceId) -> Resu
     update(store, to, |_| Schema::decode(&row).map(Some))
 }
 
+/// Adds the `encoded` schema to that of the keyspace `id`, unless their keys have other shapes.
+pub(crate) fn merge(store: &Arc<Store>, id: KeyspaceId, name: &str, encoded: &[u8]) -> Result<()> {
+    let added = Schema::decode(encoded)?;
+    update(store, id, |row| {
+        let mut schema = row.map(Schema::decode).transpose()?.unwrap_or_default();
+        schema.fields.extend(added.fields.iter().cloned());
+        let misread = |reason| Error::WrongType { keyspace: name.into(), reason };
+        schema.key.merge(&added.key, "key").map_err(misread)?;
+        Ok(Some(schema))
+    })
+}
+
 /// Deletes the schema of a keyspace that was dropped.
 pub(crate) fn delete(store: &Arc<Store>, id: KeyspaceId) -> Result<()> {
     let (Some(rows), Some(_)) = (internal_keyspace(store)?, read_row(store, id)?) else {
@@ -220,7 +232,7 @@ pub(super) fn risk(store: &Store, id: KeyspaceId, guard: &Guard) -> Result<Risk>
     guard.risk(is_local.then(|| store.losses().openings()), || read_row(store, id))
 }
 
-fn read_row(store: &Store, id: KeyspaceId) -> Result<Option<Value>> {
+pub(crate) fn read_row(store: &Store, id: KeyspaceId) -> Result<Option<Value>> {
     let engine = store.engine()?;
     let Some(internal) = engine.keyspace(INTERNAL_KEYSPACE) else { return Ok(None) };
     Ok(engine.get(internal, &Schema::row_key(id))?)

@@ -161,6 +161,21 @@ impl Layout {
         Self { name: String::new(), types, expires, guard: None }.renamed(name)
     }
 
+    /// Returns the layout of a keyspace with these [`type_names`](Self::type_names).
+    pub(crate) fn described(name: &str, types: Option<&str>, expires: bool) -> Result<Self> {
+        let types = types.unwrap_or(UNTYPED);
+        if types.is_empty() || types.starts_with(['+', '@']) || types.contains('\0') {
+            return Err(Error::InvalidArgument(format!("{types:?} cannot name two types")));
+        }
+        let layout = Self { name: name.into(), types: types.into(), expires, guard: None };
+        layout.check_name().map(|()| layout.renamed(name))
+    }
+
+    /// Returns the recorded names of the types, unless both are plain bytes.
+    pub(crate) fn type_names(&self) -> Option<&str> {
+        Some(self.types.as_str()).filter(|types| *types != UNTYPED)
+    }
+
     /// Returns the same properties under another name.
     pub(crate) fn renamed(&self, name: &str) -> Self {
         // If the names of the types do not fit, their hash is stored instead. That must not depend

@@ -37,6 +37,8 @@ mod restore;
 pub use group::{Group, Status};
 pub use node::{Node, Recovery};
 pub use options::NodeOptions;
+#[doc(hidden)]
+pub use restore::restore_with;
 pub use restore::{RestoredCluster, restore};
 pub use strandline_node::{CommitRule, Mode, ModeChange, Route, Secret};
 /// Needs the feature `tls`.

@@ -60,6 +60,17 @@ impl<'a> IntoIterator for &'a RestoredCluster {
 ///
 /// As for [`backup::restore`](crate::backup::restore).
 pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<RestoredCluster> {
+    restore_with(target, dir.as_ref(), point, &Progress::default())
+}
+
+/// Like [`restore`], for a caller that watches or cancels it.
+#[doc(hidden)]
+pub fn restore_with(
+    target: &Target,
+    dir: &Path,
+    point: &Point,
+    progress: &Progress,
+) -> Result<RestoredCluster> {
     if crate::testing::is_running() {
         return Err(Error::InvalidInput(crate::testing::replication_refused().to_string()));
     }
@@ -67,7 +78,6 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
     // Each store is a replication group with an archive of its own. The layout lists the groups
     // that the cluster had at `point`.
     let archives = target.only_store()?;
-    let dir = dir.as_ref();
     strandline_engine::refuse_empty_path(dir)?;
     let point = &without_shift(&archives, point)?;
     let layout = Layout::at(&archives, point)?;
@@ -78,7 +88,6 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(dir, None)?);
     let restore = Restore::begin(Arc::clone(&disk), dir)?;
     let mut stores = Vec::new();
-    let progress = Progress::default();
     for archive in archives.iter().filter(is_wanted) {
         // The archived log holds requests, which only the store's state machine can replay.
         let machine = |backup: &Backup| {
@@ -87,7 +96,7 @@ pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<
             }
             Ok(Some(replaying(Box::new(RequestHandler::new()))))
         };
-        match restore.group(archive, point, EngineOptions::default(), machine, &progress) {
+        match restore.group(archive, point, EngineOptions::default(), machine, progress) {
             Ok(store) => stores.push(store),
             Err(Error::NoBackup(_)) if layout.is_some() && begins_after(archive, point)? => {
                 continue;

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod advice;
+mod data;
 mod nodes;
 mod program;
 mod repair;

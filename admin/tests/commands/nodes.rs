@@ -285,3 +285,30 @@ fn a_node_that_passes_starts_with_all_its_data() {
         }
     }
 }
+
+#[test]
+fn the_data_of_a_replica_is_shown_with_a_warning_and_can_be_restored() {
+    use strandline::backup::{Progress, Target};
+
+    use crate::data::run_in;
+
+    let alone = Alone::new();
+    let work = TempDir::new().unwrap();
+    let scan = assert_exit(run_in(&alone.dir, "scan . --limit 1"), 0, "current");
+    assert!(scan.contains("may lack the latest writes"), "{scan}");
+
+    let salvage = || {
+        let mut command = crate::binary();
+        command.arg("salvage").arg(alone.dir.path()).arg(work.path().join("local"));
+        command
+    };
+    assert_eq!(salvage().output().unwrap().status.code(), Some(3));
+    assert!(salvage().arg("--without-peers").output().unwrap().status.success());
+    assert_exit(run_in(&work, "scan local"), 0, "current");
+
+    let node = alone.open().unwrap();
+    let db = node.store("default", &Db::options()).unwrap();
+    let target = Target::open(work.path().join("backups").to_str().unwrap()).unwrap();
+    db.archiver(&target).unwrap().backup(&Progress::default()).unwrap();
+    assert_exit(run_in(&work, "restore backups founder"), 0, "orders had no backup");
+}

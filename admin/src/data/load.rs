@@ -1,0 +1,189 @@
+//! `load`: writes a file of [lines](super::line) into a store.
+//!
+//! All pairs go into one ingestion, so they take effect together or not at all, also after a crash.
+//! Their keyspaces have to exist before that. A load that fails drops those that it has created.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, BufRead, BufReader, Read};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use encoding_rs_io::DecodeReaderBytesBuilder;
+use serde_json::json;
+use strandline::{Db, Definition, Ingestion, Keyspace, VALUE_LEN_MAX};
+use strandline_cli_common::error::{Error, Result};
+use strandline_cli_common::{outln, progress_bar};
+
+use super::line::{Line, Statement};
+use super::refuse_server;
+use crate::store::{OfflineStore, Scope, StoreArgs, refuse_nested};
+
+/// JSON takes up to six bytes for each byte of a value. This also leaves room for the key.
+const LINE_LEN_MAX: usize = 7 * VALUE_LEN_MAX;
+
+/// The arguments of `load`.
+#[derive(Debug, Args)]
+pub struct LoadArgs {
+    /// The directory of a local store that no program has open. It is created if necessary.
+    dir: PathBuf,
+    /// A file as `dump` prints it, or - for the standard input.
+    #[arg(default_value = "-")]
+    file: PathBuf,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn run(args: &LoadArgs) -> Result<()> {
+    let bar = progress_bar(args.json).with_message("loading");
+    let input: Box<dyn Read> = if args.file == Path::new("-") {
+        Box::new(io::stdin().lock())
+    } else {
+        let file = fs::File::open(&args.file).map_err(Error::path("open", &args.file))?;
+        bar.set_length(file.metadata().map_or(0, |metadata| metadata.len()));
+        Box::new(file)
+    };
+
+    refuse_nested(&args.dir)?;
+    let is_new = !args.dir.try_exists().map_err(Error::path("open", &args.dir))?;
+    if !is_new {
+        let store = StoreArgs { dir: args.dir.clone(), group: None, scope: Scope::Shared };
+        refuse_server(&OfflineStore::find(&store)?)?;
+    }
+
+    let db = Db::open(&args.dir)?;
+    let mut loader = Loader { db: &db, keyspaces: BTreeMap::new(), created: Vec::new(), pairs: 0 };
+    let loaded = loader.load(bar.wrap_read(input), &args.file);
+    bar.finish_and_clear();
+    let pairs = loader.pairs;
+    let closed = db.clone().close();
+
+    // The directory has only the empty store that this call has created.
+    if is_new && matches!(loaded, Err(Error::Usage { .. } | Error::Path { .. })) {
+        let _ = fs::remove_dir_all(&args.dir);
+    }
+    loaded?;
+    closed?;
+
+    if args.json {
+        outln!("{}", json!({ "pairs": pairs }));
+    } else {
+        outln!("loaded {pairs} {}", if pairs == 1 { "pair" } else { "pairs" });
+    }
+    Ok(())
+}
+
+struct Loader<'a> {
+    db: &'a Db,
+    keyspaces: BTreeMap<String, Keyspace>,
+    /// The names of the keyspaces that did not exist before.
+    created: Vec<String>,
+    pairs: u64,
+}
+
+impl Loader<'_> {
+    fn load(&mut self, input: impl Read, path: &Path) -> Result<()> {
+        let mut ingestion = self.db.ingest();
+        if let Err(error) = self.read_lines(input, path, &mut ingestion) {
+            drop(ingestion);
+            for name in &self.created {
+                // A keyspace that stays behind is empty.
+                if let Ok(Some(keyspace)) = self.db.raw_keyspace(name) {
+                    let _ = self.db.drop_keyspace(&keyspace);
+                }
+            }
+            return Err(error);
+        }
+        Ok(ingestion.commit().map(drop)?)
+    }
+
+    fn read_lines(&mut self, input: impl Read, path: &Path, into: &mut Ingestion) -> Result<()> {
+        // Bytes that are not UTF-8 must reach the parser, which refuses them.
+        let decoded = DecodeReaderBytesBuilder::new().utf8_passthru(true).build(input);
+        let mut input = BufReader::new(decoded);
+        let mut bytes = Vec::new();
+        for number in 1_u64.. {
+            bytes.clear();
+            let len = input.by_ref().take(LINE_LEN_MAX as u64).read_until(b'\n', &mut bytes);
+            if len.map_err(Error::path("read", path))? == 0 {
+                break;
+            }
+            self.add_line(&bytes, into).map_err(|error| at_line(error, number))?;
+        }
+        Ok(())
+    }
+
+    fn add_line(&mut self, bytes: &[u8], into: &mut Ingestion) -> Result<()> {
+        let invalid = |reason: String| Error::Usage { reason };
+        if bytes.len() == LINE_LEN_MAX {
+            return Err(invalid("it is longer than the largest pair".into()));
+        }
+        let text = str::from_utf8(bytes);
+        let text = text.map_err(|_| invalid("it is not UTF-8; save the file as UTF-8".into()))?;
+
+        // Files that were joined have a byte order mark at the start of each, and may lack a line
+        // end between them.
+        let text = text.trim_start_matches('\u{feff}').trim_end();
+        // The parser would also accept an array, and take its elements for the fields in turn.
+        if !text.is_empty() && !text.trim_start().starts_with('{') {
+            return Err(invalid(
+                r#"each line must be one object, like {"key":"a","value":"b"}"#.into(),
+            ));
+        }
+        for line in serde_json::Deserializer::from_str(text).into_iter::<Line>() {
+            let line = line.map_err(|error| {
+                // The parser has seen only this line, so its own line number is always 1.
+                invalid(error.to_string().replace(" at line 1 column ", " at column "))
+            })?;
+            let (name, statement) = line.decode()?;
+            self.add(name, statement, into)?;
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, name: String, statement: Statement, into: &mut Ingestion) -> Result<()> {
+        let (key, value, expires_at_ms) = match statement {
+            Statement::Definition(definition) => return self.open(&name, Some(&definition)),
+            Statement::Pair { key, value, expires_at_ms } => (key, value, expires_at_ms),
+        };
+        if !self.keyspaces.contains_key(&name) {
+            self.open(&name, None)?;
+        }
+
+        let keyspace = &self.keyspaces[&name];
+        match expires_at_ms {
+            Some(time) => into.put_until(keyspace, &key, &value, time)?,
+            None => into.put(keyspace, key, value)?,
+        }
+        self.pairs += 1;
+        Ok(())
+    }
+
+    /// Opens or creates a keyspace. Without a definition, one that exists may have any types.
+    fn open(&mut self, name: &str, definition: Option<&Definition>) -> Result<()> {
+        let existing = self.db.raw_keyspace(name)?;
+        if existing.is_none() {
+            self.created.push(name.into());
+        }
+        let keyspace = match existing.filter(|_| definition.is_none()) {
+            Some(keyspace) => keyspace,
+            None => self.db.define_keyspace(name, definition.unwrap_or(&Definition::default()))?,
+        };
+        self.keyspaces.insert(name.into(), keyspace);
+        Ok(())
+    }
+}
+
+/// Names the line in an error that its contents have caused.
+fn at_line(error: Error, number: u64) -> Error {
+    use strandline::Error::{Incompatible, InvalidArgument, WrongType};
+
+    match error {
+        Error::Usage { .. }
+        | Error::Library(InvalidArgument(_) | WrongType { .. } | Incompatible(_)) => Error::Usage {
+            reason: format!("nothing was loaded, because of line {number}: {error}"),
+        },
+        error => error,
+    }
+}

@@ -1,0 +1,184 @@
+//! The subcommands that show, copy and restore the data of a store.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use strandline::backup::{Progress, Target};
+use strandline::{Db, Error, Keyspace};
+use strandline_engine::state_dir;
+use tempfile::TempDir;
+
+use crate::{assert_exit, binary, contents};
+
+/// Runs a subcommand in `dir`, and returns its exit code and its combined output.
+pub(crate) fn run_in(dir: impl AsRef<Path>, arguments: &str) -> (i32, String) {
+    let output = binary().args(arguments.split(' ')).current_dir(dir).output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    (output.status.code().unwrap(), text)
+}
+
+#[track_caller]
+fn output(dir: &TempDir, arguments: &str) -> String {
+    assert_exit(run_in(dir, arguments), 0, "")
+}
+
+#[derive(serde::Deserialize, serde::Serialize)]
+struct Account {
+    balance: u64,
+}
+
+/// Returns a directory with the open store `store`, which has every kind of keyspace.
+fn filled() -> (TempDir, Db) {
+    let dir = TempDir::new().unwrap();
+    let db = Db::open(dir.path().join("store")).unwrap();
+    for (key, value) in [("a/1", "one"), ("a/2", "two\nlines"), ("b", "\u{1b}[2J"), ("é", "")] {
+        db.put(key, value).unwrap();
+    }
+    db.keyspace("empty").unwrap();
+    db.keyspace("binary").unwrap().put([0xff, 0], [0x80]).unwrap();
+    db.typed_keyspace::<u32, Account>("accounts").unwrap().put(7, Account { balance: 5 }).unwrap();
+    let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
+    sessions.put_with_ttl("ada", "token", Duration::from_secs(100_000)).unwrap();
+    sessions.put("admin", "token").unwrap();
+    (dir, db)
+}
+
+#[test]
+fn a_store_is_read_while_it_is_open() {
+    let (dir, _db) = filled();
+    for (arguments, expected) in [
+        ("get store a/1", "one\n"),
+        ("get store é --json", "{\"keyspace\":\"default\",\"key\":\"é\",\"value\":\"\"}\n"),
+        ("get store ff00 --keyspace binary --hex", "80\n"),
+        ("scan store --prefix a/", "a/1\tone\na/2\ttwo\\nlines\n"),
+        ("scan store --from a/2 --to é --reverse --limit 1", "b\t\\x1b[2J\n"),
+        ("scan store --keyspace empty", ""),
+    ] {
+        assert_eq!(output(&dir, arguments), expected);
+    }
+
+    assert_exit(run_in(&dir, "keyspaces store"), 0, "u32, Account");
+    let listed: Value = serde_json::from_str(&output(&dir, "keyspaces store --json")).unwrap();
+    let sessions = &listed["keyspaces"][4];
+    assert_eq!([&sessions["name"], &sessions["expires"]], [&json!("sessions"), &json!(true)]);
+
+    assert_exit(run_in(&dir, "get store nobody"), 1, "has no key \"nobody\"");
+    assert_exit(run_in(&dir, "get store xyz --hex"), 2, "hexadecimal");
+    assert_exit(run_in(&dir, "scan store --keyspace typo"), 2, "store-admin keyspaces");
+    assert_exit(run_in(&dir, "scan nowhere"), 3, "nowhere");
+    assert_exit(run_in(&dir, "load store"), 3, "is locked");
+    assert!(!dir.path().join("nowhere").exists());
+}
+
+#[test]
+fn a_dump_loads_as_the_same_store_however_it_was_saved() {
+    mod older {
+        #[derive(serde::Deserialize, serde::Serialize)]
+        pub(super) struct Account {}
+    }
+
+    let (dir, _db) = filled();
+    let dump = output(&dir, "dump store");
+    assert!(dump.contains(r#""key_hex":"ff00""#) && dump.contains("expires_at_ms"), "{dump}");
+
+    let windows = format!("\u{feff}{}\r\n", dump.replace('\n', "\r\n"));
+    let utf16 = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for (number, bytes) in [dump.trim_end().into(), windows.into_bytes(), utf16].iter().enumerate()
+    {
+        fs::write::<_, &Vec<u8>>(dir.path().join("dump"), bytes).unwrap();
+        assert_exit(run_in(&dir, &format!("load {number} dump")), 0, "loaded 8 pairs");
+        assert_eq!(output(&dir, &format!("dump {number}")), dump);
+    }
+
+    // The copy knows the fields of its values too.
+    let copy = Db::open(dir.path().join("0")).unwrap();
+    let older = copy.typed_keyspace::<u32, older::Account>("accounts").unwrap();
+    assert!(matches!(older.put(7, older::Account {}), Err(Error::UnknownField { .. })));
+}
+
+#[test]
+fn a_bad_line_is_named_and_nothing_is_loaded() {
+    let (dir, db) = filled();
+    db.close().unwrap();
+    let before = output(&dir, "dump store");
+
+    let good = br#"{"keyspace":"new","key":"a","value":"b"}"#;
+    let long = format!(r#"{{"key":"{}","value":""}}"#, "k".repeat(70_000));
+    let cases: [(&[u8], &str); 11] = [
+        (br#"["new",null,"a",null,"b"]"#, "one object"),
+        (br#"{"key":"a","value":"b"#, "EOF while parsing"),
+        (br#"{"key":"a","vaule":"b"}"#, "unknown field `vaule`"),
+        (br#"{"key":"a","value":5}"#, "expected a string"),
+        (br#"{"key":"a"}"#, "a `key` and a `value`"),
+        (br#"{"key_hex":"f","value":""}"#, "`key_hex`"),
+        (b"{\"key\":\"cr\xe8me\",\"value\":\"\"}", "UTF-8"),
+        (br#"{"key":"a","value":"b","expires_at_ms":1}"#, "expiring_keyspace"),
+        (br#"{"keyspace":"strandline.internal","key":"a","value":""}"#, "cannot name"),
+        (br#"{"keyspace":"new","definition":{"types":"u8, u8"}}"#, "another type"),
+        (long.as_bytes(), "70000 bytes"),
+    ];
+    for (bad, reason) in cases {
+        fs::write(dir.path().join("dump"), [good, &b""[..], bad, good].join(&b'\n')).unwrap();
+        for store in ["store", "fresh"] {
+            let message = assert_exit(run_in(&dir, &format!("load {store} dump")), 2, reason);
+            assert!(message.contains("line 3"), "{message}");
+        }
+        assert!(!dir.path().join("fresh").exists());
+    }
+    assert_eq!(output(&dir, "dump store"), before);
+}
+
+#[test]
+fn a_salvage_names_the_keys_that_may_be_lost() {
+    let dir = TempDir::new().unwrap();
+    let db = Db::open(dir.path().join("store")).unwrap();
+    let mut batch = db.batch();
+    for number in 0..2000 {
+        batch.put(&db, format!("key-{number:04}"), number.to_string()).unwrap();
+    }
+    batch.commit().unwrap();
+    db.compact_range(..).unwrap();
+    db.close().unwrap();
+    assert_exit(run_in(&dir, "salvage store whole"), 0, "salvaged 2000 keys; none is lost");
+
+    let files = contents(&state_dir(&dir.path().join("store")));
+    let (path, mut bytes) = files.into_iter().max_by_key(|(_, bytes)| bytes.len()).unwrap();
+    bytes[100] ^= 1;
+    fs::write(path, bytes).unwrap();
+
+    assert_exit(run_in(&dir, "dump store"), 1, ".table");
+    assert_exit(run_in(&dir, "salvage store text"), 1, "may lack keys from \"key-0000\" to before");
+    let report = assert_exit(run_in(&dir, "salvage store rest --json"), 1, "");
+    let report: Value = serde_json::from_str(&report).unwrap();
+    let first = output(&dir, "scan rest --limit 1");
+    assert_eq!(report["lost"][0]["end"], first.split('\t').next().unwrap());
+    assert_eq!(report["keys"], output(&dir, "scan rest").lines().count());
+    assert_exit(run_in(&dir, "salvage store rest"), 2, "is not empty");
+}
+
+#[test]
+fn backups_are_listed_verified_and_restored() {
+    let (dir, db) = filled();
+    let target = Target::open(dir.path().join("backups").to_str().unwrap()).unwrap();
+    let mut archiver = db.archiver(&target).unwrap();
+    archiver.backup(&Progress::default()).unwrap();
+    let dump = output(&dir, "dump store");
+    let position = db.position();
+    db.put("later", "").unwrap();
+    archiver.archive_log().unwrap();
+
+    assert_exit(run_in(&dir, "backup list backups"), 0, "the log is archived until");
+    assert_exit(run_in(&dir, "backup verify backups"), 0, "all are intact");
+    assert_exit(run_in(&dir, "restore backups latest"), 0, "restored group 1");
+    assert_eq!(output(&dir, "dump latest"), output(&dir, "dump store"));
+    output(&dir, &format!("restore backups earlier --json --at {position}"));
+    assert_eq!(output(&dir, "dump earlier"), dump);
+    assert_exit(run_in(&dir, "restore backups store"), 3, "is not empty");
+
+    let files = contents(&dir.path().join("backups"));
+    let chunk = files.keys().find(|path| path.parent().unwrap().ends_with("chunks")).unwrap();
+    fs::write(chunk, "damaged").unwrap();
+    assert_exit(run_in(&dir, "backup verify backups"), 1, "1 is damaged or missing");
+}
