@@ -166,7 +166,32 @@ impl Gap {
 
 #[cfg(test)]
 mod tests {
+    use strandline_disk::SimulatedDisk;
+    use strandline_disk::simulated::Survival;
+
     use super::*;
+    use crate::testing::TestDisk;
+
+    #[test]
+    fn a_checkpoint_is_complete_after_a_power_cut_that_loses_all_unsynced_data() {
+        for has_windows_rules in [false, true] {
+            let disk = SimulatedDisk::new(1);
+            disk.set_windows_rules(has_windows_rules);
+            disk.set_survival(Survival::NOTHING);
+            let open = |path| TestDisk::new(Arc::clone(&disk)).open(path).unwrap();
+            let db = open("/db");
+            db.put("key", "value").unwrap();
+            let position = db.checkpoint("/copy").unwrap();
+            disk.power_cut();
+            drop(db);
+
+            let copy = open("/copy");
+            assert_eq!((copy.position(), copy.iter().count()), (position, 1));
+            assert_eq!(copy.statistics().unwrap().recovered_position, None);
+            copy.put("later", "").unwrap();
+            assert!(copy.position().0 > LEN_MIN);
+        }
+    }
 
     #[test]
     fn a_position_of_any_recovery_leads_back_to_its_index() {

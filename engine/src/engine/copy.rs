@@ -2,14 +2,15 @@
 //!
 //! The directory of the copy is marked as incomplete before anything else is written there, and the
 //! mark is removed last. A crash therefore never leaves a partial copy that can be taken for a
-//! complete store.
+//! complete store. The order of the other files does not matter, so each is synced only once.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_disk::{Disk, OpenMode, flush_name, remove_name};
-use strandline_wal::{Lsn, Options as WalOptions, Wal};
+use strandline_disk::{Buffer, Disk, OpenMode, SimulatedDisk, flush_name, remove_name};
+use strandline_wal::{Lsn, Options as WalOptions, SegmentId, WATERMARK_FILE, Wal};
 
+use crate::manifest::read_file;
 use crate::{Engine, Error, Index, RESTORING_FILE, Result, log_dir, state_dir};
 
 /// How a copy that starts a history of its own differs from its original.
@@ -104,25 +105,45 @@ impl Engine {
             checkpoint.write_state(&*disk, &state_dir(dir), may_link)?;
 
             let first_entry = history.map(|history| history.first_entry);
-            create_log(Arc::clone(&disk), dir, wal_options, checkpoint.index(), first_entry)?;
+            create_log(&*disk, &log_dir(dir), wal_options, checkpoint.index(), first_entry)?;
             Ok(index)
         })
     }
 }
 
-/// Creates a WAL that continues after `flushed`, where the tables end (invariant E6).
+/// Durably creates a WAL in `dir` that continues after `flushed`, where the tables end (invariant
+/// E6).
 fn create_log(
-    disk: Arc<dyn Disk>,
+    disk: &dyn Disk,
     dir: &Path,
     options: WalOptions,
     flushed: Index,
     first_entry: Option<Vec<u8>>,
 ) -> Result<()> {
+    // A WAL makes each of its steps durable before the next, which takes about 15 syncs here. So it
+    // is built in memory, and only its finished files are written.
+    let memory = SimulatedDisk::new(1);
+    let draft = Path::new("/log");
     let options = WalOptions { background: false, defer_preallocation: true, ..options };
-    let (wal, _) = Wal::open(disk, &log_dir(dir), options)?;
+    let (wal, _) = Wal::open(memory.mount(), draft, options)?;
     wal.reset(Lsn(flushed.0 + 1))?;
     if let Some(entry) = first_entry {
         wal.append(&entry)?;
     }
-    Ok(wal.close()?)
+    wal.close()?;
+
+    disk.create_dir_all(dir)?;
+    for name in memory.list(draft)? {
+        let mode = match SegmentId::from_file_name(&name) {
+            Some(_) => OpenMode::CreateLog,
+            None if name == WATERMARK_FILE => OpenMode::Create,
+            None => continue,
+        };
+        let bytes = Buffer::from(&read_file(&*memory, &draft.join(&name))?[..]);
+        let file = disk.open(&dir.join(name), mode)?;
+        file.allocate(bytes.len() as u64)?;
+        file.write_at(&bytes, 0)?;
+        file.sync()?;
+    }
+    Ok(disk.sync_dir(dir)?)
 }

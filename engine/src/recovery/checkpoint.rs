@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use strandline_disk::{Disk, OpenMode, canary, flush_name, replace_file};
+use strandline_disk::{Disk, OpenMode, canary, flush_name};
 
 use crate::manifest::contents::Contents;
 use crate::manifest::replay::replay;
@@ -140,7 +140,8 @@ impl Checkpoint {
         Ok(Some(Value::new(bytes, start - from..end - from)))
     }
 
-    /// Durably writes the checkpoint to the empty directory `dir`, in the layout of a tree.
+    /// Durably writes the checkpoint to the empty directory `dir`, in the layout of a tree. A crash
+    /// can leave any part of it, so the caller must have marked the store as incomplete.
     pub(crate) fn write_state(&self, disk: &dyn Disk, dir: &Path, may_link: bool) -> Result<()> {
         disk.create_dir_all(dir)?;
         for table in &self.tables {
@@ -153,13 +154,15 @@ impl Checkpoint {
             }
         }
 
-        // `CURRENT` comes last, after all files and their directory entries are durable. A power
-        // cut then cannot leave it naming a manifest or tables that are missing.
-        let manifest = disk.open(&dir.join(manifest_name(1)), OpenMode::Create)?;
-        manifest.write_at(&self.manifest, 0)?;
-        manifest.sync()?;
-        disk.sync_dir(dir)?;
-        Ok(replace_file(disk, &dir.join(CURRENT), encode_current(1).as_bytes())?)
+        let current = encode_current(1);
+        for (name, bytes) in
+            [(&*manifest_name(1), &self.manifest[..]), (CURRENT, current.as_bytes())]
+        {
+            let file = disk.open(&dir.join(name), OpenMode::Create)?;
+            file.write_at(bytes, 0)?;
+            file.sync()?;
+        }
+        Ok(disk.sync_dir(dir)?)
     }
 }
 
