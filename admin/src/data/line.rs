@@ -47,7 +47,7 @@ struct DefinitionFields {
     schema_hex: Option<String>,
 }
 
-/// What a line says about its keyspace.
+/// The contents of a line, apart from the name of its keyspace.
 pub(super) enum Statement {
     Definition(Definition),
     Pair { key: Vec<u8>, value: Vec<u8>, expires_at_ms: Option<u64> },

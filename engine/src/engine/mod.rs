@@ -122,6 +122,18 @@ pub struct EngineOptions {
     pub shrink_on_close: bool,
 }
 
+impl EngineOptions {
+    /// Returns these options for a store that is opened only to be [salvaged](View::salvage). It
+    /// opens even if tables are missing. Its disk must keep all changes in memory.
+    #[must_use]
+    pub fn for_salvage(mut self) -> Self {
+        self.background = false;
+        self.engine.is_reader = true;
+        self.engine.allows_lost_tables = true;
+        self
+    }
+}
+
 impl Default for EngineOptions {
     fn default() -> Self {
         Self {

@@ -12,7 +12,7 @@ use crate::memtable::Memtable;
 use crate::table::Table;
 use crate::types::cursor::Cursor;
 use crate::types::key::{FullRange, KEYSPACE_LEN, keyspace_of, successor};
-use crate::{EngineOptions, Error, Index, KeyspaceId, Range, Read, Result, Value, View};
+use crate::{Error, Index, KeyspaceId, Range, Read, Result, Value, View};
 
 /// One finding of [`View::salvage`].
 #[derive(Debug)]
@@ -40,18 +40,6 @@ pub enum Salvaged {
 /// Full keys in ascending order, and the ranges between them that cannot be read.
 type Keys<'a> = Box<dyn Iterator<Item = Listed> + 'a>;
 type Listed = std::result::Result<Vec<u8>, (FullRange, Error)>;
-
-impl EngineOptions {
-    /// Returns these options for a store that is opened only to be [salvaged](View::salvage). It
-    /// opens even if tables are missing. Its disk must keep all changes in memory.
-    #[must_use]
-    pub fn for_salvage(mut self) -> Self {
-        self.background = false;
-        self.engine.is_reader = true;
-        self.engine.allows_lost_tables = true;
-        self
-    }
-}
 
 impl View {
     /// Iterates over `keyspace`, and continues after damaged tables. The keys ascend, but an
