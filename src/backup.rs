@@ -39,8 +39,8 @@ pub use strandline_backup::{
     Restored, Result, Retention, Target, Verified,
 };
 use strandline_backup::{EMBEDDED, Restore};
-use strandline_disk::{Disk, RealDisk};
-use strandline_engine::EngineOptions;
+use strandline_disk::{Disk, RealDisk, SyncMethod};
+use strandline_engine::{Engine, EngineOptions};
 
 use crate::store::backups::open_archiver;
 use crate::store::gap::{self, CopyKind};
@@ -115,9 +115,9 @@ pub fn restore_with(
             options.wal.new_log_id = testing::log_id(dir);
             (disk.mount(), testing::resolve(dir))
         }
-        None => (Arc::new(RealDisk::open(dir, None)?) as Arc<dyn Disk>, dir.into()),
+        None => (disk_for_restore(dir)?, dir.into()),
     };
-    let restore = Restore::begin(Arc::clone(&disk), &dir)?;
+    let restore = Restore::begin(disk, &dir)?;
 
     // This chooses the state machine that replays the archived log. A local store needs none. The
     // backups of a server or a replicated store are refused.
@@ -125,9 +125,17 @@ pub fn restore_with(
         EMBEDDED => Ok(None),
         _ => Err(backup.of_another_program(EMBEDDED)),
     };
-    let restored = restore.group(&archive, point, options.clone(), machine, progress)?;
-    gap::leave(&disk, &dir, options, CopyKind::Local(Position(restored.index.0)))?;
+    let close = |db: &Engine, restored: &Restored| {
+        gap::leave(db, CopyKind::Local(Position(restored.backup.position_at(restored.index))))
+    };
+    let restored = restore.group_then(&archive, point, options, machine, progress, close)?;
 
     // `None`, because a local store has no cluster layout to save in the directory.
     restore.finish(None).map(|()| restored)
+}
+
+/// Opens the disk of a restore's destination. A restore makes few commits, so finding the fastest
+/// sync method would take longer than it saves.
+pub(crate) fn disk_for_restore(dir: &Path) -> Result<Arc<dyn Disk>> {
+    Ok(Arc::new(RealDisk::open(dir, Some(SyncMethod::PortableFsync))?))
 }

@@ -105,7 +105,7 @@ pub fn salvage_with(
     let background = source.store().simulated_disk().is_none();
     let options = EngineOptions { wal, background, ..Options::default().engine };
     engine::write_copy(&*disk, &dir, || {
-        let target = Engine::open_on_disk(Arc::clone(&disk), &dir, options.clone())?;
+        let target = Engine::open_on_disk(Arc::clone(&disk), &dir, options)?;
         let mut copier = Copier {
             view: &view,
             expired_ms,
@@ -117,8 +117,7 @@ pub fn salvage_with(
         copier.copy_store()?;
 
         target.flush()?;
-        target.close()?;
-        gap::leave(&disk, &dir, options, CopyKind::Salvaged)?;
+        gap::leave(&target, CopyKind::Salvaged)?;
         Ok(copier.salvaged)
     })
 }

@@ -314,7 +314,9 @@ pub(crate) fn stored_groups(dir: &Path) -> Result<Vec<GroupId>> {
     // A directory that cannot be read counts, so that its check reports the error.
     let has_file = |dir: PathBuf, ending: &str| match fs::read_dir(dir) {
         Ok(files) => {
-            files.flatten().any(|file| file.file_name().to_string_lossy().ends_with(ending))
+            let is_wanted =
+                |name: &str| name.ends_with(ending) && !strandline_disk::is_system_file(name);
+            files.flatten().any(|file| is_wanted(&file.file_name().to_string_lossy()))
         }
         Err(error) => error.kind() != std::io::ErrorKind::NotFound,
     };

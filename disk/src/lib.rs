@@ -80,6 +80,7 @@ pub mod reserve;
 pub mod simulated;
 #[doc(hidden)]
 pub mod sync;
+mod system_files;
 #[doc(hidden)]
 pub mod text;
 mod windows_names;
@@ -103,6 +104,7 @@ pub use real::probe::{
 };
 pub use real::sync_method::WriterThreads;
 pub use simulated::SimulatedDisk;
+pub use system_files::is_system_file;
 pub use windows_names::{finish_removals, flush_name, flush_names, is_tombstone, remove_name};
 
 /// The mode in which a file is opened.

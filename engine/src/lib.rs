@@ -81,6 +81,7 @@ pub use tree::verify::VerifyReport;
 pub use tree::view::View;
 pub use tree::visible::Step as ScanStep;
 pub use tree::work::Worked;
+pub use tree::written::WrittenKeys;
 pub use types::batch::{Batch, Op, OpKind};
 pub use types::entry::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind};
 pub use types::fragment::{Join, decode_fragment, discard_entry, fragment_entry};

@@ -91,12 +91,14 @@ pub use raft::message::{
 };
 pub use raft::options::{LeaseOptions, Options};
 pub use raft::recovery::history::{
-    COMMIT_POINT_FILE, CommitPoint, Comparison, Conflict, has_lost_commit_point,
+    COMMIT_POINT_FILE, CommitPoint, Comparison, Conflict, SEED_TERM_GAP, has_lost_commit_point,
     stored_commit_point, sync_commit_point,
 };
 pub use raft::replica::RaftReplica;
 pub use raft::replica::open::{Repairs, SetAside, identity, set_aside};
-pub use raft::replica::restored::{found_group, replication_state_len, restored_directory};
+pub use raft::replica::restored::{
+    found_group, replication_state_len, restored_directory, saved_term_at,
+};
 pub use raft::snapshot::staging::{Staging, Wrote};
 pub use raft::storage::log::discard_diverged_log;
 

@@ -141,7 +141,9 @@ fn freeze_newest_segments(disk: &CopyOnWrite, log_dir: &Path) -> Result<()> {
     let _ = disk.freeze(&log_dir.join(strandline_wal::WATERMARK_FILE));
 
     let entries = log_dir.read_dir().into_iter().flatten().flatten();
-    let segments = entries.filter(|entry| entry.path().extension() == Some("segment".as_ref()));
+    let is_segment =
+        |name: &str| name.ends_with(".segment") && !strandline_disk::is_system_file(name);
+    let segments = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_segment));
     let mut by_time: Vec<_> = segments
         .filter_map(|entry| Some((entry.path().metadata().ok()?.modified().ok()?, entry.path())))
         .collect();

@@ -2,15 +2,15 @@
 
 use std::ops::Deref;
 use std::path::Path;
-use std::sync::Arc;
 
 use strandline_backup::Restore;
-use strandline_disk::{Disk, RealDisk};
-use strandline_engine::{EngineOptions, GroupId, Index};
+use strandline_engine::{Engine, EngineOptions, GroupId, Index};
 use strandline_node::backup::{Layout, replaying};
 
 use crate::Position;
-use crate::backup::{Archive, Backup, Error, Point, Progress, Restored, Result, Target};
+use crate::backup::{
+    Archive, Backup, Error, Point, Progress, Restored, Result, Target, disk_for_restore,
+};
 use crate::store::backups::REPLICATED;
 use crate::store::gap::{self, CopyKind};
 use crate::store::replicated_log::handler::RequestHandler;
@@ -58,7 +58,8 @@ impl<'a> IntoIterator for &'a RestoredCluster {
 ///
 /// # Errors
 ///
-/// As for [`backup::restore`](crate::backup::restore).
+/// As for [`backup::restore`](crate::backup::restore). If several stores have backups, `point` must
+/// be the latest state or a time, because each store has its own positions.
 pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<RestoredCluster> {
     restore_with(target, dir.as_ref(), point, &Progress::default())
 }
@@ -84,9 +85,19 @@ pub fn restore_with(
     let is_wanted = |archive: &&Archive| {
         layout.as_ref().is_none_or(|layout| layout.groups().any(|(id, _)| id == archive.group()))
     };
+    if matches!(point, Point::Index(_) | Point::Backup(_)) {
+        let mut count = 0;
+        for archive in archives.iter().filter(is_wanted) {
+            count += usize::from(!begins_after(archive, point)?);
+        }
+        if count > 1 {
+            let reason = "each store of this cluster has its own positions and backups; restore \
+                          the latest state or a time";
+            return Err(Error::InvalidInput(reason.into()));
+        }
+    }
 
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(dir, None)?);
-    let restore = Restore::begin(Arc::clone(&disk), dir)?;
+    let restore = Restore::begin(disk_for_restore(dir)?, dir)?;
     let mut stores = Vec::new();
     for archive in archives.iter().filter(is_wanted) {
         // The archived log holds requests, which only the store's state machine can replay.
@@ -96,15 +107,15 @@ pub fn restore_with(
             }
             Ok(Some(replaying(Box::new(RequestHandler::new()))))
         };
-        match restore.group(archive, point, EngineOptions::default(), machine, progress) {
+        let close = |db: &Engine, _: &Restored| gap::leave(db, CopyKind::Replica);
+        let options = EngineOptions::default();
+        match restore.group_then(archive, point, options, machine, progress, close) {
             Ok(store) => stores.push(store),
             Err(Error::NoBackup(_)) if layout.is_some() && begins_after(archive, point)? => {
                 continue;
             }
             Err(error) => return Err(error),
         }
-        let options = EngineOptions { group: archive.group(), ..EngineOptions::default() };
-        gap::leave(&disk, dir, options, CopyKind::Replica)?;
     }
 
     let no_cluster = || Error::NoBackup(format!("{} describes no cluster", target.url()));

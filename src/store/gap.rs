@@ -22,13 +22,7 @@
 //! Every node takes that number from the cluster map. The feed refuses all positions from before,
 //! because the map does not say which of them an earlier recovery has lost.
 
-use std::path::Path;
-use std::sync::Arc;
-
-use strandline_disk::Disk;
-use strandline_engine::{
-    self as engine, Engine, EngineOptions, Entry, EntryHeader, EntryKind, Index, NewHistory,
-};
+use strandline_engine::{self as engine, Engine, Entry, EntryHeader, EntryKind, Index, NewHistory};
 use strandline_wal::{Lsn, Wal};
 
 use crate::Position;
@@ -64,20 +58,9 @@ pub(crate) enum CopyKind {
     Replica,
 }
 
-/// Makes the closed copy in `dir` continue after a gap. Its entries must be flushed, and its directory
-/// still marked as incomplete, because it does not open after a crash between these steps.
-pub(crate) fn leave(
-    disk: &Arc<dyn Disk>,
-    dir: &Path,
-    options: EngineOptions,
-    kind: CopyKind,
-) -> engine::Result<()> {
-    let mut options = EngineOptions { background: false, shrink_on_close: false, ..options };
-    options.wal.background = false;
-    let log_dir = options.group.log_dir(dir);
-    let wal_options = options.wal.clone();
-
-    let copy = Engine::open_on_disk(Arc::clone(disk), dir, options)?;
+/// Closes `copy` so that it continues after a gap. Its entries must be flushed, and its directory
+/// still marked as incomplete, because it does not open after a crash in this call.
+pub(crate) fn leave(copy: &Engine, kind: CopyKind) -> engine::Result<()> {
     let last = Index(copy.applied().0 + len_of(copy.log().id()));
     let (machine_state, marker): (_, Option<Vec<u8>>) = match kind {
         CopyKind::Salvaged => (Vec::new(), None),
@@ -86,14 +69,7 @@ pub(crate) fn leave(
         #[cfg(all(feature = "backup", feature = "replicated"))]
         CopyKind::Replica => (copy.machine_state(), None),
     };
-    copy.close_at(last, machine_state)?;
-
-    let (wal, _) = Wal::open(Arc::clone(disk), &log_dir, wal_options)?;
-    wal.reset(Lsn(last.0 + 1))?;
-    if let Some(marker) = marker {
-        wal.wait(wal.append(&marker)?)?;
-    }
-    Ok(wal.close()?)
+    copy.close_at(last, machine_state, marker.as_deref())
 }
 
 /// Describes the gap of a local copy that is yet to be written. Its WAL gets the id `log_id`, and

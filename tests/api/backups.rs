@@ -7,7 +7,7 @@ use strandline::backup::{self, Point, Progress, Retention, Target};
 use strandline::replicated::{self, Node};
 use strandline::{Db, Error};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, store};
 use crate::{copy_dir, keys};
 
 fn target_at(path: &Path) -> Target {
@@ -84,6 +84,193 @@ fn the_copy_of_a_node_needs_another_target() {
     back_up(1, &shared).unwrap();
 }
 
+/// Copies a node's directory so that nothing in it shows the copy, as when a whole disk is cloned.
+fn clone_disk(from: &Path, to: &Path) {
+    copy_dir(from, to);
+    fs::remove_file(to.join("BACKUP-HISTORY")).unwrap();
+}
+
+fn restored_cluster_keys(url: &str) -> String {
+    let cluster = Cluster::new(1);
+    replicated::restore(&Target::open(url).unwrap(), cluster.dir(1), &Point::Latest).unwrap();
+    let node = cluster.node(1);
+    let keys = keys(store(&node, "default").iter());
+    node.close().unwrap();
+    keys
+}
+
+/// Regression: the clone became the latest backup of the cluster, and pruned the others.
+#[test]
+fn the_clone_of_a_cluster_is_refused_once_the_original_has_archived_more() {
+    // The clone's log may be shorter or longer than the original's, or may have been trimmed.
+    for (writes, is_trimmed) in [(0, false), (20, false), (20, true)] {
+        let cluster = Cluster::new(1);
+        let target = target_at(&cluster.dir(0));
+        let run = |id, work: &dyn Fn(&Db)| {
+            let node = Node::open(cluster.dir(id), cluster.options(1)).unwrap();
+            work(&store(&node, "default"));
+            node.close().unwrap();
+        };
+        run(1, &|db| _ = back_up(db, "a", &target).unwrap());
+        clone_disk(&cluster.dir(1), &cluster.dir(2));
+        run(1, &|db| _ = ["b", "c"].map(|key| back_up(db, key, &target).unwrap()));
+
+        run(2, &|db| {
+            for _ in 0..writes {
+                db.put("staging", "").unwrap();
+            }
+            if is_trimmed {
+                db.erase_deleted().unwrap();
+            }
+            let mut archiver = db.archiver(&target).unwrap();
+            let refusal = archiver.backup(&Progress::default()).unwrap_err();
+            assert!(refusal.to_string().contains("cloned or rolled back"), "{refusal}");
+            let pruned =
+                archiver.archive().prune(Retention::only_newest(1), false, &Progress::default());
+            assert!(matches!(pruned, Err(backup::Error::OtherHistory { .. })));
+        });
+
+        // The original is not refused, even if its log no longer has the archived entries.
+        run(1, &|db| {
+            db.delete("b").unwrap();
+            db.erase_deleted().unwrap();
+            back_up(db, "d", &target).unwrap();
+        });
+        assert_eq!(restored_cluster_keys(target.url()), "a c d");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_clone_that_is_recovered_without_its_peers_gets_its_own_archive() {
+    let cluster = Cluster::new(3);
+    let target = target_at(&cluster.dir(0));
+    let back_up_cluster = |key| {
+        let nodes = [1, 2, 3].map(|id| cluster.node(id));
+        let stores = nodes.each_ref().map(|node| store(node, "default"));
+        let url = back_up(&stores[0], key, &target).unwrap();
+        for node in nodes {
+            node.close().unwrap();
+        }
+        url
+    };
+    let original = back_up_cluster("a");
+
+    // The archiver exists before the recovery, as that of a schedule does.
+    clone_disk(&cluster.dir(1), &cluster.dir(4));
+    let node = Node::open(cluster.dir(4), cluster.options(1)).unwrap();
+    let db = store(&node, "default");
+    let mut archiver = db.archiver(&target).unwrap();
+    node.recover(&[2, 3]).unwrap();
+    db.put("staging", "").unwrap();
+    archiver.backup(&Progress::default()).unwrap();
+    let clone = back_up(&db, "more", &target).unwrap();
+    assert_eq!(archiver.archive().store_url(), clone);
+    node.close().unwrap();
+
+    assert_eq!(back_up_cluster("b"), original);
+    assert_eq!(
+        [&original, &clone].map(|url| restored_cluster_keys(url)),
+        ["a b", "a more staging"]
+    );
+}
+
+/// Regression: each store was silently restored to that position of its own.
+#[test]
+fn several_stores_are_not_restored_to_one_position() {
+    let cluster = Cluster::new(1);
+    let target = target_at(&cluster.dir(0));
+    let node = cluster.node(1);
+    let stores = ["default", "orders"].map(|name| store(&node, name));
+    let mut archivers = stores.each_ref().map(|db| db.archiver(&target).unwrap());
+    for (db, archiver) in stores.iter().zip(&mut archivers) {
+        archiver.backup(&Progress::default()).unwrap();
+        while db.position().0 < 30 {
+            db.put("key", "").unwrap();
+        }
+        archiver.archive_log().unwrap();
+    }
+    node.close().unwrap();
+
+    let refusal = replicated::restore(&target, cluster.dir(2), &Point::Index(30)).unwrap_err();
+    assert!(matches!(refusal, backup::Error::InvalidInput(_)), "{refusal}");
+}
+
+/// Regression: the restore said that the position was before the oldest backup.
+#[test]
+fn a_restored_store_is_restored_to_the_position_before_its_first_commit() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |generation: u32| dir.path().join(format!("store-{generation}"));
+    let mut db = Db::open(path(0)).unwrap();
+    db.put("kept", "").unwrap();
+    let position = db.position();
+
+    for generation in 1..=3 {
+        let target = target_at(&dir.path().join(format!("backups-{generation}")));
+        let mut archiver = db.archiver(&target).unwrap();
+        archiver.backup(&Progress::default()).unwrap();
+        db.put("undone", "").unwrap();
+        archiver.archive_log().unwrap();
+
+        backup::restore(&target, path(generation), &Point::Index(position.0)).unwrap();
+        db = Db::open(path(generation)).unwrap();
+        assert_eq!((db.position(), keys(db.iter())), (position, "kept".into()));
+    }
+}
+
+#[test]
+fn files_of_several_chunks_are_restored() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = target_at(&dir.path().join("backups"));
+    let db = Db::open(dir.path().join("store")).unwrap();
+    let value = crate::damage::noise(20 << 20);
+    db.put("large", &value).unwrap();
+    back_up(&db, "small", &target).unwrap();
+
+    backup::restore(&target, dir.path().join("restored"), &Point::Latest).unwrap();
+    let restored = Db::open(dir.path().join("restored")).unwrap();
+    assert!(restored.get("large").unwrap().unwrap()[..] == value);
+}
+
+/// Adds the files of macOS and Windows, and the directory of a file system's root, at every level.
+fn add_system_files(dir: &Path) {
+    for entry in fs::read_dir(dir).unwrap().map(Result::unwrap).collect::<Vec<_>>() {
+        if entry.path().is_dir() {
+            add_system_files(&entry.path());
+        }
+        fs::write(dir.join(format!("._{}", entry.file_name().display())), "attributes").unwrap();
+    }
+    for name in [".DS_Store", "Thumbs.db", "desktop.ini"] {
+        fs::write(dir.join(name), "settings").unwrap();
+    }
+    fs::create_dir(dir.join("lost+found")).unwrap();
+}
+
+/// Regression: they were taken for files of the store, and made an empty directory look used.
+#[test]
+fn files_that_a_system_adds_to_a_store_or_a_destination_are_ignored() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name| dir.path().join(name);
+    let target = target_at(&path("backups"));
+    let db = Db::open(path("store")).unwrap();
+    back_up(&db, "a", &target).unwrap();
+    db.close().unwrap();
+    for name in ["checkpoint", "restored"] {
+        fs::create_dir(path(name)).unwrap();
+    }
+    add_system_files(dir.path());
+
+    let db = Db::open(path("store")).unwrap();
+    back_up(&db, "b", &target).unwrap();
+    db.erase_deleted().unwrap();
+    db.checkpoint(path("checkpoint")).unwrap();
+    backup::restore(&target, path("restored"), &Point::Latest).unwrap();
+    for name in ["store", "checkpoint", "restored"] {
+        let reader = Db::options().read_only(true).open(path(name)).unwrap();
+        assert_eq!(keys(reader.iter()), "a b");
+    }
+}
+
 /// Regression: the backups succeeded, but none could be restored.
 #[test]
 fn a_restore_names_the_stores_that_were_never_backed_up() {
@@ -91,7 +278,6 @@ fn a_restore_names_the_stores_that_were_never_backed_up() {
         let cluster = Cluster::new(1);
         let target = target_at(&cluster.dir(0));
         let node = cluster.node(1);
-        let store = |node: &Node, name| node.store(name, &Db::options()).unwrap();
         for name in ["default", "cache", "orders"] {
             store(&node, name).put("early", "").unwrap();
         }

@@ -127,19 +127,6 @@ impl RealDisk {
     }
 }
 
-/// The entries that macOS and Windows add to the root of a volume, or to a directory that a user has
-/// looked at.
-const SYSTEM_NAMES: [&str; 8] = [
-    ".DS_Store",
-    ".Spotlight-V100",
-    ".TemporaryItems",
-    ".Trashes",
-    ".fseventsd",
-    "$RECYCLE.BIN",
-    "System Volume Information",
-    "desktop.ini",
-];
-
 /// The guard of a lock file. While it exists, the disk also checks that its directory has not been
 /// replaced; see the module `root`.
 #[derive(Debug)]
@@ -163,7 +150,7 @@ impl Disk for RealDisk {
         // These must not make an empty directory look used. The probe's file stays after a kill, and
         // on Windows while another program has it open.
         names.retain(|name| {
-            !name.starts_with(probe::measure::SCRATCH_PREFIX) && !SYSTEM_NAMES.contains(&&**name)
+            !name.starts_with(probe::measure::SCRATCH_PREFIX) && !crate::is_system_file(name)
         });
         Ok(names)
     }

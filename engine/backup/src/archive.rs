@@ -10,14 +10,14 @@
 //! *tip* records where it ends. The *era* rises whenever the store's clock goes back, so times are
 //! compared as `(era, time)`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use strandline_engine::{GroupId, Index};
 
 use crate::error::unless_damaged;
 use crate::format::{
-    self, BACKUPS, BackupId, CHUNKS, Invalid, LOG, Manifest, Segment, SegmentName, TIPS, Tip,
+    self, BACKUPS, BackupId, CHUNKS, Invalid, Json, LOG, Manifest, Segment, SegmentName, TIPS, Tip,
 };
 use crate::owner::Owner;
 use crate::{Error, Result, Target};
@@ -53,7 +53,14 @@ impl Backup {
         Index(self.0.index)
     }
 
-    /// The digest of the data at [`index`](Backup::index).
+    /// Returns the [position](crate::Source::position) of the state at `index`.
+    #[doc(hidden)]
+    pub fn position_at(&self, index: Index) -> u64 {
+        self.0.position.filter(|_| index == self.index()).unwrap_or(index.0)
+    }
+
+    /// The digest against which a restore checks the data at [`index`](Backup::index). It also
+    /// depends on how the data is stored, so two backups of the same data can have different ones.
     pub fn digest(&self) -> u64 {
         self.0.digest
     }
@@ -282,11 +289,43 @@ impl Archive {
     /// [`Error::Target`], [`Error::WrongKey`], or [`Error::Incompatible`] for another version of
     /// the format.
     pub fn catalog(&self) -> Result<Catalog> {
-        let mut names = self.target.list(BACKUPS)?;
+        self.read_catalog(self.manifests()?, self.tips()?)
+    }
+
+    /// Reads as many manifests as an archiver needs, however many there are: that of the newest
+    /// backup of each timeline. After any irregularity it reads all.
+    pub(crate) fn catalog_of_newest(&self) -> Result<Catalog> {
+        let names = self.manifests()?;
         let tips = self.tips()?;
+        // Only in the first era is the last name that of the newest backup.
+        if tips.values().all(|tip| tip.era == 0 && tip.backup.is_some()) {
+            let catalog =
+                self.read_catalog(names.last().into_iter().cloned().collect(), tips.clone())?;
+            let is_read = |name: &String| {
+                catalog
+                    .backups
+                    .iter()
+                    .any(|backup| backup.0.era == 0 && backup.0.id().file() == *name)
+            };
+            let named = tips.values().filter_map(|tip| Some(tip.backup?.file()));
+            if named.chain(names.last().cloned()).all(|name| is_read(&name)) {
+                return Ok(catalog);
+            }
+        }
+        self.read_catalog(names, tips)
+    }
+
+    /// Lists the files of the manifests.
+    fn manifests(&self) -> Result<Vec<String>> {
+        let mut names = self.target.list(BACKUPS)?;
+        names.retain(|name| name.ends_with(".json"));
+        Ok(names)
+    }
+
+    fn read_catalog(&self, mut names: Vec<String>, tips: BTreeMap<String, Tip>) -> Result<Catalog> {
         // A listing can lag behind the writes, as on a cached mount, so the backups that the tips
         // name are read whether or not they are listed.
-        names.extend(tips.values().filter_map(|tip| Some(format!("{}.json", tip.backup?.name()))));
+        names.extend(tips.values().filter_map(|tip| Some(tip.backup?.file())));
         names.sort_unstable();
         names.dedup();
 
@@ -341,7 +380,7 @@ impl Archive {
     /// Fails if all manifests were written with another key. If only some were, those are damaged.
     fn check_key(&self) -> Result<()> {
         let mut result = Ok(());
-        for name in self.target.list(BACKUPS)?.iter().filter(|name| name.ends_with(".json")) {
+        for name in self.manifests()? {
             match self.target.check_key(&format!("{BACKUPS}/{name}")) {
                 Err(Error::Missing { .. }) => {}
                 mismatch @ Err(Error::WrongKey { .. }) => result = mismatch,
@@ -368,7 +407,7 @@ impl Archive {
         invalid.at(self.target.url_of(key))
     }
 
-    pub(crate) fn read_json<T: serde::de::DeserializeOwned>(&self, key: &str) -> Result<T> {
+    pub(crate) fn read_json<T: Json>(&self, key: &str) -> Result<T> {
         format::decode_json(&self.target.get(key)?).map_err(|invalid| self.invalid(key, invalid))
     }
 
@@ -404,10 +443,15 @@ impl Archive {
         Ok(())
     }
 
+    /// Lists the chunks.
+    pub(crate) fn chunks(&self) -> Result<BTreeSet<String>> {
+        Ok(self.target.list(CHUNKS)?.into_iter().collect())
+    }
+
     pub(crate) fn read_chunk(&self, hash: &str) -> Result<Vec<u8>> {
         let key = format!("{CHUNKS}/{hash}");
         let bytes = self.target.get(&key)?;
-        if self.target.chunk_name(&bytes) == hash {
+        if self.target.is_chunk_name(hash, &bytes) {
             Ok(bytes)
         } else {
             Err(self.invalid(&key, format::checksum_mismatch()))

@@ -8,10 +8,10 @@
 //!
 //! 1. Confirm that the store is *current*: it has applied every acknowledged write.
 //! 2. Choose the base: that of the previous backup, or a new checkpoint.
-//! 3. Take a view. Its index is the index of the backup, and its digest lets a restore check the
-//!    result.
+//! 3. Take a view. Its index is the index of the backup.
 //! 4. Take a lease, which keeps pruning away.
-//! 5. For a new base, upload the chunks of its files that the archive lacks.
+//! 5. Upload the list of the keys that have changed, by which a restore checks its result (see
+//!    `digest`). For a new base, upload the chunks of its files that the archive lacks.
 //! 6. Archive the log, at least up to the index of the view.
 //! 7. Check that all objects exist and are durable, and only then write the manifest.
 //! 8. Name the backup in the tip.
@@ -29,7 +29,7 @@
 //! `Error::Gap`, and its next backup starts a new one. The module `owner` keeps the copy of a
 //! directory out of the original's archive.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -40,16 +40,22 @@ use strandline_wal::Lsn;
 use crate::clock::SKEW_MAX_MS;
 use crate::error::unless_damaged;
 use crate::format::{
-    self, BACKUPS, Base, CHUNK_LEN, CHUNKS, File, LOG, Manifest, NO_FINGERPRINT, SEGMENT_LEN,
+    self, BACKUPS, Base, CHUNKS, Check, Election, LOG, Manifest, NO_FINGERPRINT, SEGMENT_LEN,
     Segment, SegmentName, Tip,
 };
 use crate::lease::{Holder, Lease};
 use crate::snapshot::Snapshot;
-use crate::{Archive, Backup, Catalog, Error, Progress, Result, Retention, now_ms, random_id};
+use crate::upload::{self, Uploader};
+use crate::{
+    Archive, Backup, Catalog, Error, Progress, Result, Retention, digest, now_ms, random_id,
+};
 
 /// A base is reused while `bytes of log after it <= bytes of the base / LOG_PER_BASE_DIVISOR`, so a
 /// base of 10 GiB is reused for 2.5 GiB of log. This bounds the replay in a restore.
 const LOG_PER_BASE_DIVISOR: u64 = 4;
+/// The most checks in a manifest. The backup after that replaces them with one, which covers all
+/// changes since the base.
+const CHECKS_MAX: usize = 256;
 /// The log is archived before its interval has passed once the WAL has written more than
 /// `Engine::reader_share / EARLY_ARCHIVE_DIVISOR` bytes since the last time.
 const EARLY_ARCHIVE_DIVISOR: u64 = 4;
@@ -117,6 +123,29 @@ pub trait Source: Send {
     fn replication_state_len(&self, _machine_state: &[u8]) -> usize {
         0
     }
+
+    /// Returns the number by which users know the state at `index`. It differs from the index in a
+    /// restored store that has had no commit.
+    fn position(&self, index: Index) -> u64 {
+        index.0
+    }
+
+    /// Returns the election of a replica's flushed entry, if it is known.
+    fn election_at(&self, _index: Index) -> Option<Election> {
+        None
+    }
+
+    /// Returns whether a replica's group has been rebuilt from a survivor since `term`, which gives
+    /// up entries on purpose.
+    fn is_rebuilt_since(&self, _term: u64) -> bool {
+        false
+    }
+
+    /// Returns the time of the last recovery in which the cluster went on without the majority of
+    /// its nodes, or 0 if there was none. It is `None` outside a cluster, or if it is unknown.
+    fn recovery_ms(&self) -> Option<u64> {
+        None
+    }
 }
 
 /// A standalone store without a state machine.
@@ -156,15 +185,45 @@ struct Timeline {
     tip: Tip,
     /// The time of its newest backup. Without one, the timeline cannot be restored.
     backup_time_ms: Option<u64>,
-    /// The tip that this archiver last wrote while its store was current. As long as the target
-    /// has the same one, no other archiver has added to the timeline.
+    /// The tip that this archiver last wrote or checked while its store was current. As long as the
+    /// target has the same one, no other archiver has added to the timeline.
     written: Option<Tip>,
 }
 
-/// The tables of a backup that is being taken.
-enum Tables {
-    Archived(Base),
-    Local(Checkpoint),
+/// The base and the checks that a backup takes over from the previous one.
+struct Inherited {
+    base: Base,
+    checks: Vec<Check>,
+    /// The digest of the base and the checks.
+    digest: u64,
+}
+
+impl Inherited {
+    fn unchecked(base: Base) -> Inherited {
+        Inherited { digest: digest::of_base(&base), base, checks: Vec::new() }
+    }
+
+    /// Returns the index up to which the digest covers the data.
+    fn index(&self) -> Index {
+        Index(self.checks.last().map_or(self.base.index, |check| check.index))
+    }
+
+    /// Adds a check with its result, unless the last one is at the same index.
+    fn add(&mut self, check: Check, state: u64) {
+        assert!(check.index >= self.index().0, "a restore makes the checks in order");
+        if self.checks.last().is_none_or(|last| last.index < check.index) {
+            self.digest = digest::extend(self.digest, check.index, state);
+            self.checks.push(check);
+        }
+    }
+}
+
+/// Whether archiving ends with writing the tip.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TipWrite {
+    Now,
+    /// The caller is taking a backup, which ends with writing the tip.
+    Later,
 }
 
 /// Shows a gap in the archive to another thread, even while the [`Archiver`] hangs in its target.
@@ -234,7 +293,7 @@ impl Archiver {
     pub fn new(source: impl Source + 'static, archive: Archive) -> Archiver {
         let hold = source.engine().hold_log(Index(0));
         let written_at_archive = source.engine().log().stats().device_bytes;
-        Archiver {
+        let mut archiver = Archiver {
             source: Box::new(source),
             archive,
             timeline: None,
@@ -253,7 +312,9 @@ impl Archiver {
             on_archived: Box::new(|| {}),
             retention: None,
             uploaded_bytes: 0,
-        }
+        };
+        archiver.follow_recovery();
+        archiver
     }
 
     /// Sets a function that is called whenever all acknowledged writes have been archived, which
@@ -284,7 +345,8 @@ impl Archiver {
     }
 
     /// The archive to which this archiver writes. A standalone store changes to a new one when it
-    /// finds another history there, such as that of a copy of its directory.
+    /// finds another history there, such as that of a copy of its directory. A cluster does so
+    /// after its recovery from a lost majority.
     pub fn archive(&self) -> &Archive {
         &self.archive
     }
@@ -316,24 +378,23 @@ impl Archiver {
         self.resume_from(&catalog)
     }
 
-    /// Reads the catalog of an archive that this store may write. If the present archive holds
-    /// another history, a standalone store changes to a new one, and a node fails.
+    /// Reads the newest backups of an archive that this store may write. If the present archive
+    /// holds another history, a standalone store changes to a new one, and a node fails.
     fn own_catalog(&mut self) -> Result<Catalog> {
-        let mut catalog = self.archive.catalog()?;
+        self.follow_recovery();
+        let mut catalog = self.archive.catalog_of_newest()?;
         let Some(owner) = self.archive.owner.clone() else { return Ok(catalog) };
 
-        if !owner.owns(&self.archive, &catalog)?
-            || owner.is_standalone() && self.contradicts(&catalog)?
-        {
-            if !owner.is_standalone() {
+        if !owner.is_standalone() {
+            owner.set_diverged(self.contradicts(&catalog)?);
+            if !owner.owns(&self.archive, &catalog)? {
                 return Err(owner.other_history(&self.archive));
             }
+        } else if !owner.owns(&self.archive, &catalog)? || self.contradicts(&catalog)? {
             owner.leave(&self.archive)?;
-            self.archive = owner.archive(self.archive.group())?;
-            self.timeline = None;
-            self.details = serde_json::Value::Null;
+            self.change_to(owner.archive(self.archive.group())?);
             self.rival_seen = Some(Instant::now());
-            catalog = self.archive.catalog()?;
+            catalog = self.archive.catalog_of_newest()?;
         }
 
         if catalog.backups.is_empty() {
@@ -344,15 +405,44 @@ impl Archiver {
         Ok(catalog)
     }
 
-    /// Returns whether a standalone store lacks the most recent archived entry. Its files have then
-    /// been replaced or have lost commits, which only the archive may still have.
+    /// Changes to the archive that belongs to the cluster's last recovery, and returns whether that
+    /// is another one.
+    fn follow_recovery(&mut self) -> bool {
+        let owner = self.archive.owner.as_ref().zip(self.source.recovery_ms());
+        let archive = owner.and_then(|(owner, ms)| owner.archive_after(ms, self.archive.group()));
+        let Some(archive) = archive.filter(|archive| archive.url() != self.archive.url()) else {
+            return false;
+        };
+        self.change_to(archive);
+        true
+    }
+
+    fn change_to(&mut self, archive: Archive) {
+        self.archive = archive;
+        self.timeline = None;
+        self.details = serde_json::Value::Null;
+    }
+
+    /// Returns whether the store lacks the most recent archived entry. Its files have then been
+    /// cloned or replaced, or have lost commits, which only the archive may still have.
     fn contradicts(&self, catalog: &Catalog) -> Result<bool> {
         let Some(latest) = catalog.latest() else { return Ok(false) };
-        if self.source.engine().applied() < catalog.archived_until(latest).0 {
+        let tip = catalog.tips.get(&latest.0.timeline);
+        let election = tip.and_then(|tip| tip.election);
+        let is_behind = || self.source.engine().applied() < catalog.archived_until(latest).0;
+        // Another replica may have archived more since this one was last confirmed.
+        if is_behind() {
+            self.source.confirm().map_err(Error::Unavailable)?;
+        }
+        if self.source.is_rebuilt_since(election.map_or(0, |election| election.term)) {
+            return Ok(false);
+        } else if is_behind() {
             return Ok(true);
         }
-        let Some(tip) = catalog.tips.get(&latest.0.timeline) else { return Ok(false) };
-        self.has_other_entry(tip)
+
+        let Some(tip) = tip else { return Ok(false) };
+        let elections = election.zip(self.source.election_at(Index(tip.index)));
+        Ok(self.has_other_entry(tip)? || elections.is_some_and(|(one, own)| one.differs_from(own)))
     }
 
     /// Returns whether the log has another entry at the end of a timeline than its `tip` says. An
@@ -455,16 +545,27 @@ impl Archiver {
     /// # Errors
     ///
     /// If the target or the store fails, or with [`Error::TooSlow`]. [`Error::Vanished`] if the
-    /// target has lost this store's backups, and [`Error::OtherHistory`] on the copy of a node.
-    /// Earlier backups are not affected.
+    /// target has lost this store's backups, and [`Error::OtherHistory`] on the copy or clone of a
+    /// node. Earlier backups are not affected.
     pub fn backup(&mut self, progress: &Progress) -> Result<Created> {
         self.source.confirm().map_err(Error::Unavailable)?;
         let uploaded_before = self.uploaded_bytes;
         let catalog = self.own_catalog()?;
+        self.leave_pruned_timeline(&catalog);
         self.resume_from(&catalog)?;
-        let (archived, checkpoint) = match self.choose_tables(&catalog)? {
-            Tables::Archived(base) => (Some(base), None),
-            Tables::Local(checkpoint) => (None, Some(checkpoint)),
+        match self.archive_entries(TipWrite::Later, &mut || Ok(())) {
+            Ok(()) | Err(Error::Gap(_)) => {}
+            Err(error) => return Err(error),
+        }
+
+        let chunks = self.archive.chunks()?;
+        let inherited = self.reusable_base(&catalog, &chunks)?;
+        let has_new_base = inherited.is_none();
+        let (since, checkpoint) = match &inherited {
+            Some(inherited) => (inherited.index(), None),
+            None => {
+                self.new_checkpoint().map(|checkpoint| (checkpoint.index(), Some(checkpoint)))?
+            }
         };
         // The view is taken after the checkpoint, so its index is not before the base.
         let view = self.source.engine().view();
@@ -483,27 +584,61 @@ impl Archiver {
             retention.record_in(&mut details);
         }
 
-        let snapshot = Snapshot::new(self.source.engine(), view, checkpoint)?;
+        let snapshot = Snapshot::new(self.source.engine(), view, since, checkpoint)?;
         let mut lease = Lease::take(&self.archive, Holder::Backup, progress)?;
-        let digest = snapshot.digest(|| self.keep_up(&mut lease, progress, 0))?;
-        let base = match archived {
-            Some(base) => base,
-            None => self.upload(&snapshot, &catalog, &mut lease, progress)?,
+        // A new base may adopt chunks that no backup uses, and only the lease protects those.
+        let chunks = if has_new_base { self.archive.chunks()? } else { chunks };
+        let uploader = Uploader::new(self.source.engine(), &self.archive, chunks);
+        let mut keys = Vec::new();
+        let state = snapshot.check(|list| {
+            self.keep_up(&mut lease, progress, 0)?;
+            keys.extend(list.map(|list| uploader.chunk(list.into())).transpose()?);
+            Ok(())
+        })?;
+        let mut contents = match inherited {
+            Some(inherited) => inherited,
+            None => self.upload_base(&uploader, &snapshot, &catalog, &mut lease, progress)?,
         };
+        contents.add(Check { index, keys }, state);
+        self.uploaded_bytes += uploader.uploaded_bytes();
         // Release the checkpoint's tables before the target is used again, which may take long.
         drop(snapshot);
 
-        self.archive_entries(&mut || lease.keep(progress))?;
+        // A new base needs its tip first. A restore reads it, and once the log before the base is
+        // pruned, only the tip shows other nodes how far the timeline goes.
+        let tip_write = if has_new_base { TipWrite::Now } else { TipWrite::Later };
+        self.archive_entries(tip_write, &mut || lease.keep(progress))?;
         let timeline = self.timeline.as_ref().ok_or(Error::Gap(Index(index)))?.id.clone();
         let program = self.source.program().to_owned();
-        let manifest = Manifest { program, details, timeline, era, time_ms, index, digest, base };
+        let position =
+            Some(self.source.position(Index(index))).filter(|position| *position != index);
+        let Inherited { base, checks, digest } = contents;
+        let manifest = Manifest {
+            program,
+            details,
+            timeline,
+            era,
+            time_ms,
+            index,
+            position,
+            digest,
+            base,
+            checks,
+        };
         lease.keep(progress)?;
+        self.publish(&manifest)?;
+        let uploaded_bytes = self.uploaded_bytes - uploaded_before;
+        Ok(Created { backup: Backup(manifest), uploaded_bytes })
+    }
+
+    /// Completes a backup whose objects have been uploaded.
+    fn publish(&mut self, manifest: &Manifest) -> Result<()> {
         // The objects may have been pruned before the lease was taken, or while it had expired.
-        self.check_complete(&manifest).inspect_err(|_| self.timeline = None)?;
+        self.check_complete(manifest).inspect_err(|_| self.timeline = None)?;
         // The backup exists from the moment that its manifest does, so that follows its objects.
-        self.archive.target.put(&manifest.id().key(), format::encode_json(&manifest))?;
+        self.archive.target.put(&manifest.id().key(), format::encode_json(manifest))?;
         self.archive.note_backup()?;
-        self.name_in_tip(&manifest)?;
+        self.name_in_tip(manifest)?;
 
         // Check the key again after the write. If two groups take their first backups at once with
         // different keys, at least one of them then sees the other.
@@ -511,11 +646,10 @@ impl Archiver {
             self.archive.check_key_of_other_groups()?;
         }
         if let Some(timeline) = &mut self.timeline {
-            timeline.backup_time_ms = Some(time_ms);
+            timeline.backup_time_ms = Some(manifest.time_ms);
         }
         self.note_restorable();
-        let uploaded_bytes = self.uploaded_bytes - uploaded_before;
-        Ok(Created { backup: Backup(manifest), uploaded_bytes })
+        Ok(())
     }
 
     /// Names a complete backup in its timeline's tip, so that a lost manifest is noticed.
@@ -525,24 +659,17 @@ impl Archiver {
 
         // Another node may have advanced the tip, which must not go back.
         let stored = unless_damaged(self.archive.read_tip(&timeline.id))?.unwrap_or(timeline.tip);
-        let tip = Tip { backup: stored.backup.max(timeline.tip.backup), ..stored };
+        let is_alone = timeline.written == Some(stored);
+        let tip = if is_alone { timeline.tip } else { stored };
+        let tip = Tip { backup: stored.backup.max(timeline.tip.backup), ..tip };
         self.archive.target.put(&format::tip_key(&timeline.id), format::encode_json(&tip))?;
-        timeline.written = (timeline.written == Some(stored)).then_some(tip);
+        timeline.written = is_alone.then_some(tip);
         Ok(())
     }
 
-    /// Returns the previous base if it is worth keeping, or else a new checkpoint. Starts a
-    /// timeline if there is none to continue.
-    fn choose_tables(&mut self, catalog: &Catalog) -> Result<Tables> {
-        match self.archive_log() {
-            Ok(()) | Err(Error::Gap(_)) => {}
-            Err(error) => return Err(error),
-        }
-        if let Some(base) = self.reusable_base(catalog)? {
-            return Ok(Tables::Archived(base));
-        }
-
-        // The digest need not read the damaged block, but a restore checks every one.
+    /// Returns the checkpoint for a new base. Starts a timeline if there is none to continue.
+    fn new_checkpoint(&mut self) -> Result<Checkpoint> {
+        // The damaged table may be in the archive already, and would then not be read.
         if let Some(corruption) = self.source.engine().corruption() {
             return Err(corruption.into());
         }
@@ -557,84 +684,63 @@ impl Archiver {
         if self.timeline.is_none() {
             let index = checkpoint.index().0;
             let fingerprint = self.fingerprint(index)?;
-            let tip = Tip { index, fingerprint, ..Tip::default() };
+            let election = self.source.election_at(Index(index));
+            let tip = Tip { index, fingerprint, election, ..Tip::default() };
             self.clock_ms = 0;
             self.entry_ms = 0;
             self.timeline =
                 Some(Timeline { id: random_id(), tip, backup_time_ms: None, written: None });
             self.set_tip(tip);
         }
-        Ok(Tables::Local(checkpoint))
+        Ok(checkpoint)
     }
 
     /// Returns the base of the timeline's newest backup, if the log after it is complete and short
-    /// and all its chunks still exist.
-    fn reusable_base(&self, catalog: &Catalog) -> Result<Option<Base>> {
+    /// and all its chunks are among `chunks`.
+    fn reusable_base(
+        &self,
+        catalog: &Catalog,
+        chunks: &BTreeSet<String>,
+    ) -> Result<Option<Inherited>> {
         let Some(Timeline { id, tip, .. }) = &self.timeline else { return Ok(None) };
         let previous = catalog.backups.iter().rfind(|backup| backup.0.timeline == *id);
         let Some(Backup(previous)) = previous else { return Ok(None) };
         let segments = self.archive.segments()?;
-        let chunks = self.chunks()?;
         let (run, last) = segments.after_base(previous);
         let log_len: u64 = run.iter().map(|segment| segment.len).sum();
+        // Another node may have taken the previous backup just now, ahead of this one.
         let is_reusable = last >= tip.index
+            && previous.index <= self.source.engine().applied().0
             && log_len <= previous.base.len() / LOG_PER_BASE_DIVISOR
             && previous.base.chunks().all(|chunk| chunks.contains(chunk));
-        Ok(is_reusable.then(|| previous.base.clone()))
+        if !is_reusable {
+            return Ok(None);
+        }
+
+        let base = previous.base.clone();
+        let has_lists = previous.key_lists().all(|chunk| chunks.contains(chunk));
+        Ok(Some(if has_lists && (1..CHECKS_MAX).contains(&previous.checks.len()) {
+            Inherited { base, checks: previous.checks.clone(), digest: previous.digest }
+        } else {
+            Inherited::unchecked(base)
+        }))
     }
 
-    fn chunks(&self) -> Result<BTreeSet<String>> {
-        Ok(self.archive.target.list(CHUNKS)?.into_iter().collect())
-    }
-
-    /// Uploads the chunks of the checkpoint that the archive lacks.
-    fn upload(
+    /// Uploads the snapshot's checkpoint.
+    fn upload_base(
         &mut self,
+        uploader: &Uploader,
         snapshot: &Snapshot,
         catalog: &Catalog,
         lease: &mut Lease,
         progress: &Progress,
-    ) -> Result<Base> {
-        let mut present = self.chunks()?;
-        // A table's name identifies its contents, so a table that an earlier backup has need not be
-        // read again. The first file is skipped: it is the engine's manifest, whose name does not.
-        let tables = catalog.backups.iter().flat_map(|backup| backup.0.base.files.iter().skip(1));
-        let complete = tables.filter(|file| file.chunks.iter().all(|hash| present.contains(hash)));
-        let known: BTreeMap<&str, &File> = complete.map(|file| (&*file.name, file)).collect();
-
-        let (listed, index, replication_state_len) = snapshot.with_checkpoint(|checkpoint| {
-            let state_len = self.source.replication_state_len(checkpoint.machine_state());
-            (checkpoint.files(), checkpoint.index().0, state_len)
+    ) -> Result<Inherited> {
+        let (index, replication_state_len) = snapshot.with_checkpoint(|checkpoint| {
+            (checkpoint.index().0, self.source.replication_state_len(checkpoint.machine_state()))
         })?;
-        let mut files = Vec::new();
-        let new = listed.iter().filter(|file| !known.contains_key(&*file.name));
-        progress.expect(new.map(|file| file.len).sum());
-
-        let mut pacer = self.source.engine().pacer();
-        for (position, file) in listed.iter().enumerate() {
-            if let Some(known) = known.get(&*file.name) {
-                files.push(File::clone(known));
-                continue;
-            }
-
-            let mut chunks = Vec::new();
-            for offset in (0..file.len).step_by(CHUNK_LEN as usize) {
-                let len = (file.len - offset).min(CHUNK_LEN) as usize;
-                let read = |checkpoint: &Checkpoint| checkpoint.read(position, offset, len);
-                let bytes = pacer.wait_and_run(len, || snapshot.with_checkpoint(read))??;
-                let bytes = bytes.expect("the chunk is within the file");
-                let hash = self.archive.target.chunk_name(&bytes);
-                lease.keep(progress)?;
-                if present.insert(hash.clone()) {
-                    self.put(&format!("{CHUNKS}/{hash}"), bytes.to_vec())?;
-                }
-                chunks.push(hash);
-                self.keep_up(lease, progress, bytes.len() as u64)?;
-            }
-            files.push(File { name: file.name.clone(), len: file.len, chunks });
-        }
-
-        Ok(Base { index, replication_state_len, files })
+        let keep_up = |done| self.keep_up(lease, progress, done);
+        let files = uploader.files(snapshot, catalog, progress, keep_up)?;
+        Ok(Inherited::unchecked(Base { index, replication_state_len, files }))
     }
 
     /// Reports `done` more bytes of a long backup, renews its lease, and archives the log if that
@@ -643,7 +749,7 @@ impl Archiver {
         progress.advance(done)?;
         lease.keep(progress)?;
         if self.archived_at.elapsed() >= Self::LOG_INTERVAL || self.is_log_urgent() {
-            self.archive_entries(&mut || lease.keep(progress))?;
+            self.archive_entries(TipWrite::Now, &mut || lease.keep(progress))?;
         }
         Ok(())
     }
@@ -689,8 +795,8 @@ impl Archiver {
     /// Checks that the target lists the tables of a backup, and its log up to `index`. Returns the
     /// number of listed objects.
     fn check_listed(&self, manifest: &Manifest, index: u64) -> Result<usize> {
-        let chunks = self.chunks()?;
-        if let Some(hash) = manifest.base.chunks().find(|hash| !chunks.contains(*hash)) {
+        let chunks = self.archive.chunks()?;
+        if let Some(hash) = manifest.chunks().find(|hash| !chunks.contains(*hash)) {
             let url = self.archive.target.url_of(&format!("{CHUNKS}/{hash}"));
             return Err(Error::Missing { url });
         }
@@ -711,12 +817,10 @@ impl Archiver {
     /// the call can be repeated.
     pub fn archive_log(&mut self) -> Result<()> {
         self.review_archive()?;
-        self.archive_entries(&mut || Ok(()))
+        self.archive_entries(TipWrite::Now, &mut || Ok(()))
     }
 
-    /// Checks the archive again if its manifests have changed. Stops appending to a timeline whose
-    /// backups have all been deleted, because its log cannot be restored. That happens when another
-    /// archiver of this store starts a timeline and prunes.
+    /// Checks the archive again if its manifests have changed.
     fn review_archive(&mut self) -> Result<()> {
         let Some((backup_time_ms, _)) = self.times_ms() else { return Ok(()) };
         // One listing is much cheaper than reading every manifest.
@@ -732,12 +836,19 @@ impl Archiver {
             return Ok(());
         }
 
+        self.leave_pruned_timeline(&catalog);
+        self.resume_from(&catalog)
+    }
+
+    /// Stops appending to a timeline whose backups have all been deleted, because its log cannot be
+    /// restored. That happens when another archiver of this store starts a timeline and prunes.
+    fn leave_pruned_timeline(&mut self, catalog: &Catalog) {
+        let Some((backup_time_ms, _)) = self.times_ms() else { return };
         let has_backup = |id: &str| catalog.backups.iter().any(|backup| backup.0.timeline == id);
         let has_left = self.timeline.take_if(|timeline| !has_backup(&timeline.id)).is_some();
         if has_left && catalog.backups.iter().any(|backup| backup.time_ms() > backup_time_ms) {
             self.rival_seen = Some(Instant::now());
         }
-        self.resume_from(&catalog)
     }
 
     /// Uploads the applied entries after the timeline's tip, and then writes the new tip.
@@ -750,7 +861,11 @@ impl Archiver {
     /// 3. Check that this store's log has that same entry, and leave the timeline if not.
     /// 4. Upload the segments, and the details if they have changed.
     /// 5. Replace the tip. Its time advances only if step 2 has succeeded.
-    fn archive_entries(&mut self, before_upload: &mut dyn FnMut() -> Result<()>) -> Result<()> {
+    fn archive_entries(
+        &mut self,
+        tip_write: TipWrite,
+        before_upload: &mut dyn FnMut() -> Result<()>,
+    ) -> Result<()> {
         self.archived_at = Instant::now();
         self.written_at_archive = self.source.engine().log().stats().device_bytes;
         let Some(Timeline { id, mut tip, written, .. }) = self.timeline.clone() else {
@@ -759,7 +874,7 @@ impl Archiver {
 
         // Read the target before the store is confirmed. A store that is current has then applied
         // every entry of its own history that was found there.
-        let stored = unless_damaged(self.archive.read_tip(&id))?;
+        let mut stored = unless_damaged(self.archive.read_tip(&id))?;
         let owner = self.archive.owner.clone();
         // The target's volume may have gone in the middle of a backup.
         if let Some(owner) = owner.as_ref().filter(|_| stored.is_none()) {
@@ -779,6 +894,11 @@ impl Archiver {
         let started_ms = self.source.now_ms();
         let is_current = self.source.confirm().is_ok();
         let applied = self.source.engine().applied().0;
+        // This follows the reading of `applied`, so that no entry from after a recovery gets into
+        // the archive from before it.
+        if self.follow_recovery() {
+            return Err(Error::Gap(Index(tip.index)));
+        }
         // If a step below fails, the next call must look for other archivers' segments.
         self.set_written(None);
 
@@ -844,9 +964,12 @@ impl Archiver {
         }
         // The tip comes last, so that it never promises an entry or details that a crash has kept
         // from being uploaded.
-        self.archive.target.put(&format::tip_key(&id), format::encode_json(&tip))?;
+        if tip_write == TipWrite::Now {
+            self.archive.target.put(&format::tip_key(&id), format::encode_json(&tip))?;
+            stored = Some(tip);
+        }
         self.set_tip(tip);
-        self.set_written(is_current.then_some(tip));
+        self.set_written(stored.filter(|_| is_current));
         if is_current {
             (self.on_archived)();
         }
@@ -935,33 +1058,20 @@ impl Archiver {
         let first = tip.index + 1;
         let last = tip.index + entries.len() as u64;
         let fingerprint = entries.last().map_or(NO_FINGERPRINT, |entry| format::fingerprint(entry));
+        let decoded = entries.iter().filter_map(|entry| Entry::decode(Index(0), entry).ok());
+        let election = decoded.fold(tip.election, |last, entry| Election::of(&entry.header, last));
         let previous = tip.fingerprint;
         let time_ms = self.source.now_ms();
         let entries = entries.iter().map(Vec::as_slice).collect();
         let bytes = Segment { first, previous, time_ms, entries }.encode();
         let name = SegmentName { timeline: timeline.into(), first, last, len: bytes.len() as u64 };
         self.put(&name.key(), bytes)?;
-        Ok(Tip { index: last, fingerprint, ..tip })
+        Ok(Tip { index: last, fingerprint, election, ..tip })
     }
 
     fn put(&mut self, key: &str, bytes: Vec<u8>) -> Result<()> {
-        self.check_room(key, bytes.len() as u64)?;
         self.uploaded_bytes += bytes.len() as u64;
-        self.archive.target.put(key, bytes)
-    }
-
-    /// Refuses a write that would take needed space from the store's own disk. A target can be on
-    /// that disk by accident, if its volume is not mounted.
-    fn check_room(&self, key: &str, len: u64) -> Result<()> {
-        let Some(reserve) = self.source.engine().reserve() else { return Ok(()) };
-        let is_short = reserve.is_low() || reserve.spare() < reserve.working_space() + len;
-        if is_short && self.archive.target.shares_volume(reserve.dir()) {
-            let url = self.archive.target.url_of(key);
-            let reason =
-                "it is on the same disk as the data, which needs the remaining space".into();
-            return Err(Error::Target { operation: "write", url, reason });
-        }
-        Ok(())
+        upload::put(self.source.engine(), &self.archive, key, bytes.into())
     }
 
     /// Returns the fingerprint of a committed entry, or `NO_FINGERPRINT` if the log lacks it.

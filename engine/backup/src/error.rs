@@ -40,8 +40,8 @@ pub enum Error {
     },
     /// The backups are encrypted with another key, or only one of them and the target has a key.
     #[error(
-        "cannot use {url}: {reason}; use the key file with which these backups were taken, on \
-         every node, and use an empty target to change the key"
+        "cannot use {url}: {reason}; use the key file with which these backups were taken, \
+         unchanged and on every node, and use an empty target to change the key"
     )]
     WrongKey {
         /// A manifest.
@@ -149,6 +149,10 @@ pub enum Error {
 }
 
 impl Error {
+    pub(crate) fn no_thread(error: std::io::Error) -> Error {
+        Error::Unavailable(format!("cannot start a thread: {error}"))
+    }
+
     /// Returns whether the error reports damage to the backups, as opposed to a failure to run.
     pub fn is_damage(&self) -> bool {
         matches!(

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! backups/<time>-<index>.json           a manifest
-//! chunks/<hash>                         up to 8 MiB of a table or value file
+//! chunks/<hash>                         up to 8 MiB of a table, a value file or a list of keys
 //! log/<timeline>-<first>-<last>-<len>   a segment of consecutive log entries
 //! heads/<timeline>.json                 the tip of a timeline
 //! details/<time>.json                   the details of the source, when they have changed
@@ -17,6 +17,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use strandline_engine::{EntryHeader, EntryKind};
 
 use crate::Error;
 
@@ -29,8 +30,7 @@ pub(crate) const DETAILS: &str = "details";
 pub(crate) const ORPHANS: &str = "orphans";
 pub(crate) const LEASES: &str = "leases";
 
-/// The version of all objects in an archive.
-const VERSION: u32 = 1;
+const SEGMENT_VERSION: u32 = 1;
 
 /// Files are cut into chunks of this many bytes, which bounds memory and the cost of a retry.
 pub(crate) const CHUNK_LEN: u64 = 8 << 20;
@@ -135,12 +135,36 @@ pub(crate) struct Manifest {
     pub(crate) time_ms: u64,
     /// The last entry that the backup includes.
     pub(crate) index: u64,
-    /// The digest of the data at `index`.
+    /// The [position](crate::Source::position) of the state at `index`, if it is another number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) position: Option<u64>,
+    /// The [digest](crate::digest) of the data at `index`.
     pub(crate) digest: u64,
     pub(crate) base: Base,
+    /// The checks from the base up to `index`. Version 1 has none, and its digest is that of all
+    /// pairs, as `Engine::digest` computes it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) checks: Vec<Check>,
+}
+
+/// An index at which a restore compares some keys with those that were backed up.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Check {
+    pub(crate) index: u64,
+    /// The names of the chunks that list the keys, in order.
+    pub(crate) keys: Vec<String>,
 }
 
 impl Manifest {
+    /// Returns the names of all chunks that a restore of this backup reads.
+    pub(crate) fn chunks(&self) -> impl Iterator<Item = &String> {
+        self.base.chunks().chain(self.key_lists())
+    }
+
+    pub(crate) fn key_lists(&self) -> impl Iterator<Item = &String> {
+        self.checks.iter().flat_map(|check| &check.keys)
+    }
+
     pub(crate) fn id(&self) -> BackupId {
         BackupId { era: self.era, time_ms: self.time_ms, index: self.index }
     }
@@ -163,9 +187,14 @@ impl BackupId {
         format!("{:013}-{}", self.time_ms, self.index)
     }
 
+    /// Returns the name of the backup's manifest in [`BACKUPS`].
+    pub(crate) fn file(&self) -> String {
+        format!("{}.json", self.name())
+    }
+
     /// Returns the key of the backup's manifest.
     pub(crate) fn key(&self) -> String {
-        format!("{BACKUPS}/{}.json", self.name())
+        format!("{BACKUPS}/{}", self.file())
     }
 }
 
@@ -187,6 +216,36 @@ pub(crate) struct Tip {
     /// it tells a lost manifest from an interrupted backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) backup: Option<BackupId>,
+    /// The election whose leader wrote the entry at `index`. A standalone store has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) election: Option<Election>,
+}
+
+/// Identifies the election of a Raft leader. Unlike an entry, it is remembered after the log has
+/// been trimmed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Election {
+    /// The term.
+    pub term: u64,
+    /// The random number in the first entry of the term, or 0 if it is unknown. It tells the
+    /// elections of two clusters apart that descend from one.
+    pub mark: u64,
+}
+
+impl Election {
+    /// Returns the election of an entry, given that of the entry before it.
+    pub(crate) fn of(header: &EntryHeader, previous: Option<Election>) -> Option<Election> {
+        if header.term == 0 || previous.is_some_and(|previous| previous.term == header.term) {
+            return previous;
+        }
+        let is_first = previous.is_some() && header.kind == EntryKind::NOOP;
+        Some(Election { term: header.term, mark: if is_first { header.seed } else { 0 } })
+    }
+
+    /// Returns whether the two are known to be different elections.
+    pub(crate) fn differs_from(self, other: Election) -> bool {
+        self.term != other.term || self.mark != 0 && other.mark != 0 && self.mark != other.mark
+    }
 }
 
 fn is_zero(number: &u64) -> bool {
@@ -206,19 +265,38 @@ pub(crate) fn details_time(name: &str) -> Option<u64> {
     name.strip_suffix(".json")?.parse().ok()
 }
 
+/// The content of an object in JSON.
+pub(crate) trait Json: Serialize + DeserializeOwned {
+    /// The version that is written. All earlier ones are read too, and only lack optional fields.
+    const VERSION: u32;
+}
+
+impl Json for Manifest {
+    const VERSION: u32 = 2;
+}
+
+impl Json for Tip {
+    const VERSION: u32 = 2;
+}
+
+/// The details of a source.
+impl Json for serde_json::Value {
+    const VERSION: u32 = 1;
+}
+
 #[derive(Deserialize)]
 struct Versioned {
     version: u32,
 }
 
-/// Encodes a manifest or a tip as JSON that starts with a checksum of the rest of the text.
-pub(crate) fn encode_json(content: &impl Serialize) -> Vec<u8> {
+/// Encodes `content` as JSON that starts with a checksum of the rest of the text.
+pub(crate) fn encode_json<T: Json>(content: &T) -> Vec<u8> {
     let content = serde_json::to_string(content).expect("the content has only string keys");
-    let rest = format!("\",\"version\":{VERSION},\"content\":{content}}}\n");
+    let rest = format!("\",\"version\":{},\"content\":{content}}}\n", T::VERSION);
     format!("{{\"sha256\":\"{}{rest}", hash(rest.as_bytes())).into_bytes()
 }
 
-pub(crate) fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Invalid> {
+pub(crate) fn decode_json<T: Json>(bytes: &[u8]) -> Result<T, Invalid> {
     #[derive(Deserialize)]
     struct Envelope<T> {
         content: T,
@@ -229,10 +307,11 @@ pub(crate) fn decode_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Invali
         return Err(checksum_mismatch());
     }
     let malformed = |error: serde_json::Error| Invalid::Corrupt(error.to_string());
-    match serde_json::from_slice::<Versioned>(bytes).map_err(malformed)?.version {
-        VERSION => Ok(serde_json::from_slice::<Envelope<T>>(bytes).map_err(malformed)?.content),
-        version => Err(Invalid::Version(version)),
+    let Versioned { version } = serde_json::from_slice(bytes).map_err(malformed)?;
+    if !(1..=T::VERSION).contains(&version) {
+        return Err(Invalid::Version(version));
     }
+    Ok(serde_json::from_slice::<Envelope<T>>(bytes).map_err(malformed)?.content)
 }
 
 /// The name of a log segment.
@@ -290,7 +369,7 @@ impl<'a> Segment<'a> {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = [*SEGMENT_MAGIC, VERSION.to_le_bytes()].concat();
+        let mut bytes = [*SEGMENT_MAGIC, SEGMENT_VERSION.to_le_bytes()].concat();
         for number in [self.first, self.previous, self.time_ms] {
             bytes.extend(number.to_le_bytes());
         }
@@ -310,7 +389,7 @@ impl<'a> Segment<'a> {
         let body = intact.ok_or_else(checksum_mismatch)?.0.strip_prefix(SEGMENT_MAGIC);
         let versioned = body.and_then(|body| body.split_first_chunk());
         let (version, body) = versioned.ok_or_else(|| corrupt("it is not a log segment"))?;
-        if u32::from_le_bytes(*version) != VERSION {
+        if u32::from_le_bytes(*version) != SEGMENT_VERSION {
             return Err(Invalid::Version(u32::from_le_bytes(*version)));
         }
         let segment = Self::decode_body(body).ok_or_else(|| corrupt("an entry is truncated"))?;
@@ -340,8 +419,15 @@ impl<'a> Segment<'a> {
 pub(crate) mod tests {
     use super::*;
 
-    const TIP: Tip =
-        Tip { index: 7, fingerprint: 9, era: 0, time_ms: 1000, details_ms: 900, backup: None };
+    const TIP: Tip = Tip {
+        index: 7,
+        fingerprint: 9,
+        era: 0,
+        time_ms: 1000,
+        details_ms: 900,
+        backup: None,
+        election: None,
+    };
 
     fn segment() -> (SegmentName, Segment<'static>) {
         let name = SegmentName { timeline: "ab".into(), first: 6, last: 7, len: 0 };
@@ -350,7 +436,7 @@ pub(crate) mod tests {
 
     /// Compares with a golden file, or writes it if `UPDATE_GOLDEN` is set.
     pub(crate) fn check_golden(name: &str, bytes: &[u8]) {
-        let path = format!("{}/testdata/v{VERSION}/{name}", env!("CARGO_MANIFEST_DIR"));
+        let path = format!("{}/testdata/{name}", env!("CARGO_MANIFEST_DIR"));
         if std::env::var_os("UPDATE_GOLDEN").is_some() {
             std::fs::write(&path, bytes).unwrap();
         }
@@ -367,14 +453,29 @@ pub(crate) mod tests {
             era: 0,
             time_ms: 1000,
             index: 7,
+            position: Some(2),
             digest: 5,
             base: Base { index: 5, replication_state_len: 0, files: vec![file] },
+            checks: vec![Check { index: 7, keys: vec![hash(b"y")] }],
         };
-        check_golden("manifest.json", &encode_json(&manifest));
-        check_golden("head.json", &encode_json(&TIP));
-        let confirming = Tip { backup: Some(manifest.id()), ..TIP };
-        check_golden("head-with-backup.json", &encode_json(&confirming));
-        check_golden("segment", &segment().1.encode());
+        check_golden("v2/manifest.json", &encode_json(&manifest));
+        let election = Some(Election { term: 4, mark: 11 });
+        let confirming = Tip { backup: Some(manifest.id()), election, ..TIP };
+        check_golden("v2/head.json", &encode_json(&confirming));
+        check_golden("v1/segment", &segment().1.encode());
+    }
+
+    #[test]
+    fn objects_of_version_1_are_read_and_those_of_a_later_version_are_refused() {
+        let manifest: Manifest =
+            decode_json(include_bytes!("../testdata/v1/manifest.json")).unwrap();
+        assert_eq!((manifest.index, manifest.digest, manifest.checks.len()), (7, 5, 0));
+        assert_eq!(decode_json(include_bytes!("../testdata/v1/head.json")), Ok(TIP));
+        let confirming = decode_json(include_bytes!("../testdata/v1/head-with-backup.json"));
+        assert_eq!(confirming, Ok(Tip { backup: Some(manifest.id()), ..TIP }));
+
+        let as_details = decode_json::<serde_json::Value>(&encode_json(&TIP));
+        assert_eq!(as_details, Err(Invalid::Version(2)));
     }
 
     #[test]

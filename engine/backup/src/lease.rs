@@ -123,7 +123,7 @@ impl Lease {
 
         // Record the key first, because a request that fails may still have written the object.
         self.keys.push(key.clone());
-        self.archive.target.put(&key, Vec::new())?;
+        self.archive.target.mark(&key)?;
 
         while self.keys.len() > 2 {
             self.archive.target.delete(&self.keys[0])?;

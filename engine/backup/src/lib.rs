@@ -26,11 +26,13 @@ mod archive;
 mod archiver;
 mod clock;
 mod details;
+mod digest;
 mod error;
 mod format;
 mod lease;
 mod orphans;
 mod owner;
+mod pipeline;
 mod progress;
 mod prune;
 mod restore;
@@ -39,12 +41,14 @@ mod retention;
 pub mod schedule;
 mod snapshot;
 mod target;
+mod upload;
 mod verify;
 
 pub use archive::{Archive, Backup, Catalog};
 pub use archiver::{Archiver, Created, EMBEDDED, Embedded, GapMonitor, Source};
 pub use details::details_at;
 pub use error::{Error, Result};
+pub use format::Election;
 #[doc(hidden)]
 pub use owner::NAME_FILE;
 pub use progress::Progress;

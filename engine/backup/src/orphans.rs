@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use crate::error::unless_damaged;
-use crate::format::{self, BackupId, ORPHANS};
+use crate::format::{self, BackupId, Json, ORPHANS};
 use crate::{Archive, Backup, Error, Result};
 
 /// The most orphans in the list, which then has about 15 MB. Others are noted by a later pruning.
@@ -16,6 +16,10 @@ const ORPHANS_MAX: usize = 100_000;
 
 /// The key of each orphan, with the newest backup at the time when it was first found.
 type Orphans = BTreeMap<String, BackupId>;
+
+impl Json for Orphans {
+    const VERSION: u32 = 1;
+}
 
 fn list_key() -> String {
     format!("{ORPHANS}/list.json")
@@ -75,6 +79,6 @@ mod tests {
     fn the_list_matches_its_golden_file() {
         let found_at = BackupId { era: 0, time_ms: 1000, index: 7 };
         let orphans = Orphans::from([(format::tip_key("ab"), found_at)]);
-        check_golden("orphans.json", &format::encode_json(&orphans));
+        check_golden("v1/orphans.json", &format::encode_json(&orphans));
     }
 }

@@ -10,9 +10,10 @@
 //! An interrupted run therefore leaves unused objects for a later run, and never a backup that
 //! lacks an object.
 //!
-//! A backup's manifest needs the chunks of its *base* (a checkpoint of the tables), the log
-//! segments of its *timeline* after that base, and the *tip* that records where the timeline ends.
-//! Backups share these objects. The *era* rises whenever the store's clock goes back.
+//! A backup's manifest needs the chunks of its *base* (a checkpoint of the tables) and of its lists
+//! of keys, the log segments of its *timeline* after that base, and the *tip* that records where
+//! the timeline ends. Backups share these objects. The *era* rises whenever the store's clock goes
+//! back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -170,11 +171,11 @@ impl Archive {
         }
 
         let segments = self.segments()?;
-        let chunks: BTreeSet<String> = self.target.list(CHUNKS)?.into_iter().collect();
+        let chunks = self.chunks()?;
         let leads_to = |Backup(earlier): &Backup, Backup(later): &Backup| {
             (earlier.index..=segments.after_base(earlier).1).contains(&later.index)
                 && earlier.details == later.details
-                && earlier.base.chunks().all(|chunk| chunks.contains(chunk))
+                && earlier.chunks().all(|chunk| chunks.contains(chunk))
         };
         Ok(retention.thin_out(catalog, unexpired, leads_to))
     }
@@ -182,7 +183,7 @@ impl Archive {
     /// Returns the keys of the objects that none of the `kept` backups needs, other than manifests.
     fn unused_objects(&self, catalog: &Catalog, kept: &[&Backup]) -> Result<Vec<String>> {
         let chunks: BTreeSet<&str> =
-            kept.iter().flat_map(|backup| backup.0.base.chunks()).map(String::as_str).collect();
+            kept.iter().flat_map(|backup| backup.0.chunks()).map(String::as_str).collect();
         let mut oldest_bases: BTreeMap<&str, u64> = BTreeMap::new();
         for Backup(manifest) in kept {
             let oldest = oldest_bases.entry(&manifest.timeline).or_insert(u64::MAX);
@@ -226,7 +227,7 @@ impl Archive {
 /// account for or that no manifest can name, and the orphans.
 fn split_off_orphans(unused: Vec<String>, expired: &[&Backup]) -> (Vec<String>, Vec<String>) {
     let chunks: BTreeSet<&str> =
-        expired.iter().flat_map(|backup| backup.0.base.chunks()).map(String::as_str).collect();
+        expired.iter().flat_map(|backup| backup.0.chunks()).map(String::as_str).collect();
     let is_expired = |timeline: &str| expired.iter().any(|backup| backup.0.timeline == timeline);
 
     unused.into_iter().partition(|key| match key.split_once('/') {
@@ -247,7 +248,7 @@ fn assert_unneeded(keys: &[String], kept: &[&Backup]) {
 
     for Backup(manifest) in kept {
         let name = manifest.name();
-        for chunk in manifest.base.chunks() {
+        for chunk in manifest.chunks() {
             assert!(!chunks.contains(chunk.as_str()), "backup {name} needs the chunk {chunk}");
         }
         for segment in segments.iter().filter(|segment| segment.timeline == manifest.timeline) {

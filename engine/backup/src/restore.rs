@@ -4,7 +4,7 @@
 //!    file exists, so a crash cannot leave a partial restore that looks complete.
 //! 2. For each group, `Restore::group` chooses a backup, and downloads and installs its base.
 //! 3. It replays the archived log up to the backup's index with the program's own state machine,
-//!    and compares the digest with that in the manifest.
+//!    and compares the [digest](crate::digest) with that in the manifest.
 //! 4. It replays the rest of the log up to the wanted point, flushes the data, and empties the log.
 //! 5. `Restore::finish` removes the mark.
 //!
@@ -28,9 +28,14 @@ use strandline_engine::{
     InstallProgress, KeyspaceId, RESTORING_FILE, Range, Read, StateMachine, discard_entry,
 };
 
-use crate::format::{self, Base, Invalid, Manifest, NO_FINGERPRINT, SegmentName};
+use crate::digest::{self, Checker, Probe};
+use crate::format::{
+    self, Base, CHUNK_LEN, CHUNKS, Invalid, Manifest, NO_FINGERPRINT, SegmentName,
+};
 use crate::lease::{Holder, Lease};
-use crate::{Archive, Backup, Catalog, EMBEDDED, Error, Progress, Result, format_time, to_ms};
+use crate::{
+    Archive, Backup, Catalog, EMBEDDED, Error, Progress, Result, format_time, pipeline, to_ms,
+};
 
 /// The file that marks a directory as restored and not yet used by a server or a node.
 pub const RESTORED_FILE: &str = "RESTORED";
@@ -102,7 +107,8 @@ pub struct Restored {
     pub index: Index,
     /// The time of the restored state, in milliseconds since the Unix epoch, as far as it is known.
     pub time_ms: u64,
-    /// The digest of the restored data.
+    /// The [digest of the backup](Backup::digest), which the restore has checked. If later entries
+    /// were applied, it is combined with the last of them.
     pub digest: u64,
 }
 
@@ -127,7 +133,7 @@ impl Restore {
             disk.create_dir_all(dir)?;
             let names = disk.list(dir)?;
             if !names.iter().any(|name| name == RESTORING_FILE)
-                && let Some(found) = names.into_iter().find(|name| name != "lost+found")
+                && let Some(found) = names.into_iter().next()
             {
                 return Err(Error::NotEmpty { dir: dir.into(), found });
             }
@@ -161,6 +167,24 @@ impl Restore {
         machine: impl FnOnce(&Backup) -> Result<Option<Box<dyn StateMachine>>>,
         progress: &Progress,
     ) -> Result<Restored> {
+        self.group_then(archive, point, options, machine, progress, |db, _| close_empty(db))
+    }
+
+    /// Like [`group`](Restore::group), but leaves it to `close` to empty the log of the flushed
+    /// store and to close it.
+    ///
+    /// # Errors
+    ///
+    /// As for [`group`](Restore::group), and the error of `close`.
+    pub fn group_then(
+        &self,
+        archive: &Archive,
+        point: &Point,
+        options: EngineOptions,
+        machine: impl FnOnce(&Backup) -> Result<Option<Box<dyn StateMachine>>>,
+        progress: &Progress,
+        close: impl FnOnce(&Engine, &Restored) -> strandline_engine::Result<()>,
+    ) -> Result<Restored> {
         let group = archive.group();
         let restore = || {
             let lease = Lease::take(archive, Holder::Restore, progress)?;
@@ -172,7 +196,10 @@ impl Restore {
                     let (backup, index) = archive.locate(&catalog, *time_ms, progress)?;
                     (backup, Point::Index(index))
                 }
-                _ => (choose(archive, catalog, point)?, point.clone()),
+                _ => {
+                    let point = index_of_position(&catalog, point);
+                    (choose(archive, catalog, &point)?, point)
+                }
             };
 
             let disk = self.disk.clone();
@@ -201,8 +228,12 @@ impl Restore {
             let time_ms = if let Point::Time(time_ms) = point { *time_ms } else { time_ms };
             let index = db.applied();
             discard_fragments(&db)?;
-            close_flushed(&db)?;
-            Ok(Restored { group, backup: backup.clone(), index, time_ms, digest })
+            // The replayed entries are durable only in the log, so the flush must precede its
+            // reset.
+            db.flush()?;
+            let restored = Restored { group, backup: backup.clone(), index, time_ms, digest };
+            close(&db, &restored)?;
+            Ok(restored)
         };
         restore().map_err(|error| explain(&self.dir, error))
     }
@@ -222,7 +253,8 @@ impl Restore {
             let db =
                 Engine::open_with(self.disk.clone(), &self.dir, for_any_build(options), machine)?;
             db.wait(db.append(&[entry], Durability::Disk)?)?;
-            close_flushed(&db)
+            db.flush()?;
+            Ok(close_empty(&db)?)
         };
         append().map_err(|error| explain(&self.dir, error))
     }
@@ -276,12 +308,10 @@ impl Drop for Restore {
     }
 }
 
-/// Flushes all data to tables, empties the log and closes the engine.
-fn close_flushed(db: &Engine) -> Result<()> {
-    // The replayed entries are durable only in the log, so the flush must precede the reset.
-    db.flush()?;
+/// Empties the log of a flushed store, and closes it.
+fn close_empty(db: &Engine) -> strandline_engine::Result<()> {
     db.reset_log(Index(db.applied().0 + 1))?;
-    Ok(db.close()?)
+    db.close()
 }
 
 /// Keeps the compactions of a restore from using zstd. The program that will open the store may
@@ -320,6 +350,15 @@ fn discard_fragments(db: &Engine) -> Result<()> {
         db.wait(db.append(&[&discard_entry()[..]], Durability::Disk)?)?;
     }
     Ok(())
+}
+
+/// Translates the position that a restored store reports until its first commit. That number is far
+/// below all of the store's indexes.
+fn index_of_position(catalog: &Catalog, point: &Point) -> Point {
+    let has_position =
+        |backup: &&Backup| backup.0.position.map(Point::Index).as_ref() == Some(point);
+    let backup = catalog.backups.iter().find(has_position);
+    backup.map_or_else(|| point.clone(), |backup| Point::Index(backup.0.index))
 }
 
 /// Chooses the backup from which `point` is reached.
@@ -416,17 +455,23 @@ impl Replay<'_> {
                 let reason = format!("a manifest names the file {}", file.name);
                 return Err(self.archive.invalid(format::BACKUPS, Invalid::Corrupt(reason)));
             }
-            let local = disk.open(&staging.join(&file.name), OpenMode::Create)?;
-            let mut offset = 0;
-            for hash in &file.chunks {
-                self.lease.keep(self.progress)?;
-                let bytes = self.archive.read_chunk(hash)?;
-                local.write_at(&bytes, offset)?;
-                offset += bytes.len() as u64;
-                self.progress.advance(bytes.len() as u64)?;
-            }
-            local.sync()?;
+            disk.open(&staging.join(&file.name), OpenMode::Create)?;
         }
+
+        let archive = self.archive;
+        let chunks = base.files.iter().flat_map(|file| {
+            let offsets = (0..).step_by(CHUNK_LEN as usize);
+            file.chunks.iter().zip(offsets).map(|(hash, offset)| Ok((&file.name, hash, offset)))
+        });
+        let copy = |(name, hash, offset): (&String, &String, u64)| {
+            let bytes = archive.read_chunk(hash)?;
+            let local = disk.open(&staging.join(name), OpenMode::Write)?;
+            local.write_at(&bytes, offset)?;
+            local.sync()?;
+            Ok(bytes.len() as u64)
+        };
+        let done = |len| self.lease.keep(self.progress).and_then(|()| self.progress.advance(len));
+        pipeline::run(archive.target.width().min(disk.readers_max()), chunks, copy, done)?;
         Ok(disk.sync_dir(staging)?)
     }
 
@@ -455,8 +500,7 @@ impl Replay<'_> {
         );
 
         // Stop at the backup's own index first, because the digest is known only there.
-        self.apply(&run, *index, NO_TIME_LIMIT)?;
-        let found = self.db.digest()?;
+        let found = self.apply_backup(&run)?;
         if found != *expected {
             let backup = self.manifest.name();
             let expected = *expected;
@@ -484,8 +528,35 @@ impl Replay<'_> {
                 )));
             }
         }
-        let digest = if applied == *index { found } else { self.db.digest()? };
-        Ok((digest, self.time_ms))
+        let later = (applied > *index).then(|| digest::extend(found, applied, self.fingerprint));
+        Ok((later.unwrap_or(found), self.time_ms))
+    }
+
+    /// Applies the entries up to the backup's index, and returns the digest of the result.
+    fn apply_backup(&mut self, run: &[&SegmentName]) -> Result<u64> {
+        let Manifest { index, base, checks, .. } = self.manifest;
+        if checks.is_empty() {
+            self.apply(run, *index, NO_TIME_LIMIT)?;
+            return Ok(self.db.digest()?);
+        }
+
+        let mut found = digest::of_base(base);
+        for check in checks {
+            self.apply(run, check.index, NO_TIME_LIMIT)?;
+            let view = self.db.view();
+            let mut checker = Checker::new(&view);
+            for hash in &check.keys {
+                self.lease.keep(self.progress)?;
+                let invalid = |why| self.archive.invalid(&format!("{CHUNKS}/{hash}"), why);
+                let list = self.archive.read_chunk(hash)?;
+                let mut rest = &list[..];
+                while !rest.is_empty() {
+                    checker.read(Probe::decode(&mut rest).map_err(invalid)?)?;
+                }
+            }
+            found = digest::extend(found, view.index().0, checker.finish());
+        }
+        Ok(found)
     }
 
     /// Returns the error for a log that ends at `reached`, before `point`. It is no damage if the

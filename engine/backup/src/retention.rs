@@ -185,8 +185,10 @@ mod tests {
             era: catalog.backups.last().map_or(0, era_after),
             time_ms,
             index: 0,
+            position: None,
             digest: 0,
             base: Base { index: 0, replication_state_len: 0, files: Vec::new() },
+            checks: Vec::new(),
         }));
 
         let kept = WEEK.thin_out(catalog, &WEEK.unexpired(catalog), |_, _| true);

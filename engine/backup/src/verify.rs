@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::format::{self, CHUNKS, SegmentName, TIPS};
+use crate::format::{self, SegmentName, TIPS};
 use crate::lease::{Holder, Lease};
 use crate::{Archive, Backup, Error, Progress, Result};
 
@@ -54,10 +54,10 @@ impl Archive {
 
         // Unused objects are checked too, because a later backup may adopt them.
         let manifests = || catalog.backups.iter().map(|Backup(manifest)| manifest);
-        let mut chunks: BTreeSet<String> = self.target.list(CHUNKS)?.into_iter().collect();
+        let mut chunks = self.chunks()?;
         // A name with a dot is the temporary file of an unfinished write.
         chunks.retain(|name| !name.contains('.'));
-        chunks.extend(manifests().flat_map(|manifest| manifest.base.chunks()).cloned());
+        chunks.extend(manifests().flat_map(|manifest| manifest.chunks()).cloned());
         let tips = self.target.list(TIPS)?;
         let mut timelines: BTreeSet<&str> =
             tips.iter().filter_map(|name| name.strip_suffix(".json")).collect();
@@ -111,9 +111,9 @@ impl Archive {
             return Err(self.missing_log(reached));
         }
 
-        progress.expect((latest.0.base.chunks().count() + run.len()) as u64);
+        progress.expect((latest.0.chunks().count() + run.len()) as u64);
         let mut step = || lease.keep(progress).and_then(|()| progress.advance(1));
-        for hash in latest.0.base.chunks() {
+        for hash in latest.0.chunks() {
             step()?;
             self.read_chunk(hash)?;
         }

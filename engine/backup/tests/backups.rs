@@ -15,8 +15,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use strandline_backup::{
-    Archive, Archiver, Backup, Embedded, Error, Point, Progress, Restore, Restored, Result,
-    Retention, Source, Target, details_at,
+    Archive, Archiver, Backup, Created, Embedded, Error, Point, Progress, Restore, Restored,
+    Result, Retention, Source, Target, details_at,
 };
 use strandline_disk::simulated::{Fault, Random};
 use strandline_disk::{Disk, SimulatedDisk, replace_file};
@@ -63,30 +63,51 @@ fn restore_on(disk: &Arc<SimulatedDisk>, archive: &Archive, point: &Point) -> Re
     restore.finish(None).map(|()| restored)
 }
 
-/// Restores to a new disk, cuts the power, and returns the digest of the store.
+/// Restores to a new disk, cuts the power, and returns the digest of all pairs in the store.
 fn restore(archive: &Archive, point: &Point) -> Result<u64> {
     let disk = SimulatedDisk::new(7);
     let restored = restore_on(&disk, archive, point)?;
     disk.power_cut();
     let db = open(&disk);
-    assert_eq!((db.applied(), db.digest().unwrap()), (restored.index, restored.digest));
-    Ok(restored.digest)
+    assert_eq!(db.applied(), restored.index);
+    let Restored { backup, index, digest, .. } = restored;
+    assert_eq!(digest == backup.digest(), index == backup.index());
+    Ok(db.digest().unwrap())
 }
 
-fn assert_restorable(archive: &Archive, backups: &[Backup]) {
-    for backup in backups {
-        assert_eq!(restore(archive, &Point::Backup(backup.name())).unwrap(), backup.digest());
+/// A backup, and the digest of all pairs that its store had.
+#[derive(Clone)]
+struct Saved {
+    backup: Backup,
+    contents: u64,
+}
+
+impl Saved {
+    /// Describes a backup of the present state of `db`.
+    fn of(db: &Engine, created: Created) -> Saved {
+        assert_eq!(created.backup.index(), db.applied());
+        Saved { backup: created.backup, contents: db.digest().unwrap() }
+    }
+
+    fn name(&self) -> String {
+        self.backup.name()
+    }
+}
+
+fn assert_restorable(archive: &Archive, backups: &[Saved]) {
+    for saved in backups {
+        assert_eq!(restore(archive, &Point::Backup(saved.name())).unwrap(), saved.contents);
     }
 }
 
 /// A store and a target with three backups on two bases, and more log after them.
-fn history() -> (Engine, Arc<SimulatedDisk>, Vec<Backup>) {
+fn history() -> (Engine, Arc<SimulatedDisk>, Vec<Saved>) {
     let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
     let (mut archiver, mut backups) = (archiver(&db, &target), Vec::new());
     for keys in [0..40, 5..6, 0..40] {
         write(&db, keys);
         db.compact_range(KeyspaceId::DEFAULT, &Range::all()).unwrap();
-        backups.push(archiver.backup(&Progress::default()).unwrap().backup);
+        backups.push(Saved::of(&db, archiver.backup(&Progress::default()).unwrap()));
     }
     write(&db, 50..52);
     archiver.archive_log().unwrap();
@@ -401,7 +422,7 @@ fn a_small_change_uploads_little_even_after_every_table_was_rewritten() {
     db.compact_range(KeyspaceId::DEFAULT, &Range::all()).unwrap();
     let next = archiver.backup(&Progress::default()).unwrap();
     assert!(next.uploaded_bytes < full / 50, "{} of {full}", next.uploaded_bytes);
-    assert_restorable(&archive(&target), &[next.backup]);
+    assert_restorable(&archive(&target), &[Saved::of(&db, next)]);
 }
 
 #[test]
@@ -454,12 +475,12 @@ fn an_interrupted_backup_leaves_the_earlier_ones_restorable() {
     let backup = |target: &Arc<SimulatedDisk>| archiver(&db, target).backup(&Progress::default());
     with_each_fault(&target, backup, |target, result| {
         // The next backup may adopt objects that were never synced.
-        let next = backup(target).unwrap().backup;
+        let next = backup(target).unwrap();
         target.power_cut();
         let archive = archive(target);
         assert!(archive.verify(&Progress::default()).unwrap().problems.is_empty());
         assert_restorable(&archive, &backups);
-        assert_restorable(&archive, &[result.map_or(next, |created| created.backup)]);
+        assert_restorable(&archive, &[Saved::of(&db, result.unwrap_or(next))]);
     });
 }
 
@@ -471,7 +492,10 @@ fn interrupted_pruning_leaves_every_listed_backup_restorable() {
     with_each_fault(&target, prune, |target, _| {
         target.power_cut();
         let archive = archive(target);
-        assert_restorable(&archive, &archive.catalog().unwrap().backups);
+        let saved = |listed: &Backup| backups.iter().find(|saved| saved.name() == listed.name());
+        for listed in archive.catalog().unwrap().backups {
+            assert_restorable(&archive, &[saved(&listed).unwrap().clone()]);
+        }
         assert_eq!(restore(&archive, &Point::Latest).unwrap(), db.digest().unwrap());
     });
     let files = target.files().len();
@@ -528,7 +552,7 @@ fn damage_to_any_object_is_detected_and_never_restored() {
             let archive = archive(&damaged);
             let problems = archive.verify(&Progress::default()).unwrap().problems;
             assert!(!problems.is_empty(), "{path:?} at {offset:?}");
-            let points = backups.iter().map(|one| (Point::Backup(one.name()), one.digest()));
+            let points = backups.iter().map(|one| (Point::Backup(one.name()), one.contents));
             for (point, digest) in points.chain([(Point::Latest, db.digest().unwrap())]) {
                 match restore(&archive, &point) {
                     Ok(found) => assert_eq!(found, digest),
@@ -744,7 +768,7 @@ fn pruning_keeps_the_objects_of_a_backup_that_is_not_visible_yet() {
             assert_eq!(archive.prune(ONE, false, &progress).is_ok(), does_tip_lag);
         }
         show(&written);
-        assert_restorable(&archive, &[newest]);
+        assert_restorable(&archive, &[Saved { backup: newest, contents: db.digest().unwrap() }]);
     }
 }
 
@@ -781,7 +805,7 @@ fn the_loss_of_the_newest_manifest_is_reported_until_the_next_backup() {
         assert!(matches!(&problems[..], [Error::Missing { url }] if url.contains(&lost.name())));
         // On the same timeline, the log still leads to the latest state.
         match restore(&archive, &Point::Latest) {
-            Ok(digest) => assert_eq!((digest, is_new_timeline), (lost.digest(), false)),
+            Ok(digest) => assert_eq!((digest, is_new_timeline), (db.digest().unwrap(), false)),
             Err(error) => assert!(is_new_timeline && error.is_damage(), "{error}"),
         }
 
@@ -789,6 +813,201 @@ fn the_loss_of_the_newest_manifest_is_reported_until_the_next_backup() {
         archiver(&db, &target).backup(&progress).unwrap();
         assert!(archive.verify(&progress).unwrap().problems.is_empty());
         assert_eq!(restore(&archive, &Point::Latest).unwrap(), db.digest().unwrap());
+    }
+}
+
+/// Regression: the files of macOS counted as corrupt manifests and tips, and stopped all pruning.
+#[test]
+fn files_that_a_system_adds_to_the_target_are_ignored() {
+    let (db, target, _) = history();
+    let objects = target.files().into_iter().map(|file| file.path);
+    for object in objects.filter(|path| target.exists(path).unwrap()).collect::<Vec<_>>() {
+        for path in object.ancestors().filter(|path| path.starts_with("/backups/store-1")) {
+            let companion = format!("._{}", path.file_name().unwrap().display());
+            for name in [&*companion, ".DS_Store", "Thumbs.db", "Desktop.ini"] {
+                replace_file(&*target, &path.with_file_name(name), b"metadata").unwrap();
+            }
+        }
+    }
+
+    let (archive, progress) = (archive(&target), Progress::default());
+    assert!(archive.verify(&progress).unwrap().problems.is_empty());
+    write(&db, 0..1);
+    archiver(&db, &target).backup(&progress).unwrap();
+    assert_eq!(archive.prune(ONE, false, &progress).unwrap().kept, 1);
+    assert_eq!(restore(&archive, &Point::Latest).unwrap(), db.digest().unwrap());
+}
+
+/// The cost of a backup, and the proof that its digest gives.
+mod digests {
+    use strandline_engine::{Changes, Entry, EntryHeader, EntryKind, StateMachine};
+
+    use super::*;
+
+    fn fill(db: &Engine, keys: u64) {
+        for first in (0..keys).step_by(500) {
+            write(db, first..first + 500);
+        }
+    }
+
+    /// Returns the bytes that a backup after 100 puts reads from the store and from the target, and
+    /// its operations on the target. `earlier` backups with the same change come before it.
+    fn cost_of_backup(keys: u64, earlier: u64) -> [u64; 3] {
+        let (disk, target) = (SimulatedDisk::new(1), SimulatedDisk::new(2));
+        let db = open(&disk);
+        fill(&db, keys);
+        archiver(&db, &target).backup(&Progress::default()).unwrap();
+
+        let change = |db: &Engine| {
+            for number in 0..100 {
+                db.put(KeyspaceId::DEFAULT, format!("{:06}", number * 37).as_bytes(), b"").unwrap();
+            }
+        };
+        for _ in 0..earlier {
+            change(&db);
+            archiver(&db, &target).backup(&Progress::default()).unwrap();
+        }
+        change(&db);
+        // The block cache would hide reads.
+        drop(db);
+        let db = open(&disk);
+
+        let count = || {
+            let target = target.counters();
+            [disk.counters().bytes_read, target.bytes_read, target.operations]
+        };
+        let before = count();
+        let created = archiver(&db, &target).backup(&Progress::default()).unwrap();
+        let after = count();
+        assert_restorable(&archive(&target), &[Saved::of(&db, created)]);
+        [0, 1, 2].map(|at| after[at] - before[at])
+    }
+
+    /// Regression: every backup read all data for its digest, and the manifests of all others.
+    #[test]
+    fn a_backup_costs_the_same_in_a_large_store_and_after_many_backups() {
+        let [store, target, operations] = cost_of_backup(4000, 0);
+        let large = cost_of_backup(40_000, 0);
+        assert!(large[0] <= 2 * store && large[0] < 40_000 * 256 / 8, "{large:?}, {store}");
+        assert!(large[1] <= 2 * target, "{large:?}, {target}");
+        assert_eq!(large[2], operations);
+        assert!(cost_of_backup(4000, 8)[2] <= operations);
+    }
+
+    /// Executes the commands `p`, `d` and `r`, which put, delete or delete a prefix. It skips the
+    /// command that it holds, as a faulty or a later version might.
+    struct Skipping(&'static str);
+
+    impl StateMachine for Skipping {
+        fn apply(
+            &mut self,
+            entry: &Entry<'_>,
+            changes: &mut Changes<'_>,
+        ) -> strandline_engine::Result<()> {
+            match entry.command {
+                command if command == self.0.as_bytes() => Ok(()),
+                [b'p', key @ ..] => changes.put(KeyspaceId::DEFAULT, &key[..6], b"new"),
+                [b'd', key @ ..] => changes.delete(KeyspaceId::DEFAULT, key),
+                command => changes.delete_range(KeyspaceId::DEFAULT, &Range::prefix(&command[1..])),
+            }
+        }
+    }
+
+    #[test]
+    fn a_replay_that_gives_other_data_is_refused_whichever_backup_it_precedes() {
+        // The change may be in the memtable or in a table when it is backed up.
+        for is_flushed in [false, true] {
+            let (disk, target) = (SimulatedDisk::new(1), SimulatedDisk::new(2));
+            let db = Engine::open_with(disk, Path::new(DIR), options(), Box::new(Skipping("")));
+            let db = db.unwrap();
+            let mut archiver = archiver(&db, &target);
+            write(&db, 0..100);
+            archiver.backup(&Progress::default()).unwrap();
+
+            let commands = ["p000001", "p000500", "d000002", "r00003", "p000001 again"];
+            for command in commands {
+                let header = EntryHeader::of_kind(EntryKind::COMMAND).encode();
+                let entry = [&header[..], command.as_bytes()].concat();
+                db.wait(db.append(&[&entry], Durability::Disk).unwrap()).unwrap();
+                if is_flushed {
+                    db.flush().unwrap();
+                }
+                archiver.backup(&Progress::default()).unwrap();
+            }
+            archive(&target).prune(ONE, false, &Progress::default()).unwrap();
+
+            for skipped in commands {
+                let restore = Restore::begin(SimulatedDisk::new(3), Path::new(DIR)).unwrap();
+                let machine = |_: &Backup| Ok(Some(Box::new(Skipping(skipped)) as _));
+                let progress = Progress::default();
+                match restore.group(
+                    &archive(&target),
+                    &Point::Latest,
+                    options(),
+                    machine,
+                    &progress,
+                ) {
+                    // Skipping a write that changes nothing gives the same data.
+                    Ok(_) => assert!(skipped.ends_with("again"), "{skipped}"),
+                    Err(Error::DigestMismatch { .. }) => assert!(!skipped.ends_with("again")),
+                    Err(error) => panic!("{error}"),
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_backup_does_not_inherit_a_list_of_keys_that_is_lost() {
+        let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
+        let mut archiver = archiver(&db, &target);
+        let dir = Path::new("/backups/store-1/group-1/chunks");
+        write(&db, 0..100);
+        archiver.backup(&Progress::default()).unwrap();
+        let of_base = target.list(dir).unwrap();
+
+        write(&db, 0..1);
+        archiver.backup(&Progress::default()).unwrap();
+        let list = target.list(dir).unwrap().into_iter().find(|name| !of_base.contains(name));
+        target.remove(&dir.join(list.unwrap())).unwrap();
+        assert!(archiver.check_objects().unwrap_err().is_damage());
+
+        write(&db, 1..2);
+        let next = archiver.backup(&Progress::default()).unwrap();
+        assert_restorable(&archive(&target), &[Saved::of(&db, next)]);
+    }
+
+    #[test]
+    #[ignore = "slow"]
+    fn the_manifest_stays_small_however_many_backups_share_a_base() {
+        let (db, target) = (open(&SimulatedDisk::new(1)), SimulatedDisk::new(2));
+        let mut archiver = archiver(&db, &target);
+        fill(&db, 4000);
+        let mut lens = Vec::new();
+        for key in 0..260 {
+            write(&db, key..key + 1);
+            let backup = archiver.backup(&Progress::default()).unwrap().backup;
+            lens.push(target.visible_content(&manifest_of(&backup)).unwrap().len());
+        }
+        assert!(lens[259] < lens[10], "{lens:?}");
+        assert_eq!(restore(&archive(&target), &Point::Latest).unwrap(), db.digest().unwrap());
+    }
+
+    /// The kept archive has a base and checks with both kinds of probe. It is never changed.
+    #[test]
+    fn an_archive_of_version_2_is_restored() {
+        let kept = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/v2/archive");
+        let target = SimulatedDisk::new(2);
+        for dir in kept.read_dir().unwrap().map(|dir| dir.unwrap()) {
+            let to = Path::new("/backups/store-1/group-1").join(dir.file_name());
+            target.create_dir_all(&to).unwrap();
+            for file in dir.path().read_dir().unwrap().map(|file| file.unwrap()) {
+                let bytes = std::fs::read(file.path()).unwrap();
+                replace_file(&*target, &to.join(file.file_name()), &bytes).unwrap();
+            }
+        }
+
+        assert!(archive(&target).verify(&Progress::default()).unwrap().problems.is_empty());
+        assert_eq!(restore(&archive(&target), &Point::Latest).unwrap(), 0xc256_53f4_7d78_4584);
     }
 }
 

@@ -205,7 +205,7 @@ impl Memtable {
         }
     }
 
-    fn last(&self) -> Index {
+    pub(crate) fn last(&self) -> Index {
         Index(self.last.load(Ordering::Acquire))
     }
 

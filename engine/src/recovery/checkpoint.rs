@@ -57,6 +57,13 @@ pub struct CheckpointFile {
     pub checksum: u32,
 }
 
+impl CheckpointFile {
+    pub(crate) fn of(table: &Table) -> CheckpointFile {
+        let meta = table.meta();
+        CheckpointFile { name: meta.content_name(), len: meta.size, checksum: meta.checksum }
+    }
+}
+
 impl Checkpoint {
     /// Returns the index of the last entry that the checkpoint includes.
     pub fn index(&self) -> Index {
@@ -97,10 +104,7 @@ impl Checkpoint {
         let len = self.manifest.len() as u64;
         let checksum = crc32fast::hash(&self.manifest);
         let manifest = CheckpointFile { name: MANIFEST_NAME.into(), len, checksum };
-        let tables = self.tables.iter().map(|table| {
-            let meta = table.meta();
-            CheckpointFile { name: meta.content_name(), len: meta.size, checksum: meta.checksum }
-        });
+        let tables = self.tables.iter().map(|table| CheckpointFile::of(table));
         std::iter::once(manifest).chain(tables).collect()
     }
 

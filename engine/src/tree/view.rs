@@ -8,7 +8,6 @@
 use std::sync::Arc;
 
 use arc_swap::Guard;
-use strandline_disk::Pacer;
 
 use crate::compaction::flush::{Ingested, Sealed};
 use crate::compaction::merge_cursor::MergeCursor;
@@ -360,40 +359,17 @@ impl View {
     ///
     /// If a table is corrupt or cannot be read.
     pub fn digest(&self) -> Result<u64> {
-        self.digest_paced(Pacer::default(), || Ok(()))
-    }
-
-    /// Like [`digest`](View::digest), but reads in slices as `pacer` allows, and calls `between`
-    /// after each.
-    ///
-    /// # Errors
-    ///
-    /// The same as [`digest`](View::digest), and the first error of `between`.
-    pub fn digest_paced<E: From<crate::Error>>(
-        &self,
-        mut pacer: Pacer,
-        mut between: impl FnMut() -> std::result::Result<(), E>,
-    ) -> std::result::Result<u64, E> {
         let mut digest = Digest(Digest::OFFSET);
         for (id, name) in self.keyspaces() {
             digest.add(&id.0.to_le_bytes());
             digest.add(name.as_bytes());
 
-            let mut pairs = self.range(id, Range::all());
             let mut count = 0_u64;
-            let mut hash_slice = || -> Result<bool> {
-                let mut len = 0;
-                while len < Pacer::SLICE_LEN {
-                    let Some((key, value)) = pairs.next().transpose()? else { return Ok(false) };
-                    digest.add(&key);
-                    digest.add(&value);
-                    len += key.len() + value.len();
-                    count += 1;
-                }
-                Ok(true)
-            };
-            while pacer.wait_and_run(Pacer::SLICE_LEN, &mut hash_slice)? {
-                between()?;
+            for pair in self.range(id, Range::all()) {
+                let (key, value) = pair?;
+                digest.add(&key);
+                digest.add(&value);
+                count += 1;
             }
 
             // Without the count, a pair could hash like an empty keyspace.

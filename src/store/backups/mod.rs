@@ -9,6 +9,7 @@
 
 #[cfg(feature = "replicated")]
 pub(crate) mod cluster;
+mod local;
 mod worker;
 
 use std::path::Path;
@@ -22,6 +23,7 @@ use strandline_disk::pool::{Job, JobClass};
 use strandline_disk::sync::lock;
 use strandline_engine::{GroupId, Index};
 
+use self::local::LocalStore;
 use self::worker::Worker;
 use super::write::writer::Writer;
 use crate::{Problem, ProblemKind, Result, Severity};
@@ -249,5 +251,6 @@ pub(crate) fn open_archiver(
     }
 
     let archive = target.archive_of(Arc::clone(disk), dir, None, GroupId::FIRST)?;
-    Ok(Archiver::new(Embedded(writer.engine().clone()), archive))
+    let source = LocalStore { store: Embedded(writer.engine().clone()), gap: writer.gap() };
+    Ok(Archiver::new(source, archive))
 }

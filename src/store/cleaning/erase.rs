@@ -348,7 +348,7 @@ fn find(disk: &dyn Disk, dir: &Path, is_wanted: NameFilter<'_>) -> Result<Option
 
 /// Returns whether a file below a group's directory holds no values, or another step erases it.
 fn is_known(name: &str) -> bool {
-    const NAMES: [&str; 11] = [
+    const NAMES: [&str; 10] = [
         "log",
         "state",
         "state.incoming",
@@ -359,8 +359,6 @@ fn is_known(name: &str) -> bool {
         "CURRENT",
         "LOCK",
         "WATERMARK",
-        // The log or the state may be the root of a file system.
-        "lost+found",
     ];
     const EXTENSIONS: [&str; 4] = ["table", "segment", "unfinished", "replacement"];
 

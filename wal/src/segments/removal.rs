@@ -8,9 +8,6 @@ use strandline_disk::{Disk, Lock, remove_name};
 use crate::Result;
 use crate::segments::LOCK_FILE;
 
-/// Present when the log's directory is the root of a file system. It is not ours to remove.
-const LOST_AND_FOUND: &str = "lost+found";
-
 /// Removes every file of the log in `dir`. A crash may leave some files behind, which the next call
 /// removes. No log can be opened in `dir` while the returned lock is held.
 ///
@@ -21,7 +18,7 @@ pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Lock>> {
     disk.create_dir_all(dir)?;
     let lock = disk.lock(&dir.join(LOCK_FILE))?;
     for name in disk.list(dir)? {
-        if name != LOCK_FILE && name != LOST_AND_FOUND {
+        if name != LOCK_FILE {
             remove_name(disk, &dir.join(&name), dir)?;
         }
     }

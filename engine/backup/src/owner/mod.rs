@@ -12,6 +12,10 @@
 //! share their archives and must agree on the name. Only the first way applies to them, and a copy
 //! is refused by every archive that had backups before it came.
 //!
+//! The clone of a node's whole disk is noticed by its history instead. If it needs a recovery to
+//! get a majority, that gives its cluster a new name. Otherwise the first of the two clusters to
+//! archive an entry of its own keeps the archive, and the archiver refuses the other.
+//!
 //! The record also lists the archives that the store has used. If their target has become empty,
 //! its volume is probably not mounted, and nothing is written there.
 
@@ -19,6 +23,7 @@ mod place;
 mod record;
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use strandline_disk::Disk;
@@ -45,6 +50,8 @@ pub(crate) struct Owner {
     cluster: Option<String>,
     /// The record, while the disk is too full to save it.
     unsaved: Mutex<Option<Record>>,
+    /// Whether the archiver last found that the cluster lacks the archive's most recent entry.
+    has_diverged: AtomicBool,
 }
 
 impl Target {
@@ -63,7 +70,14 @@ impl Target {
         group: GroupId,
     ) -> Result<Archive> {
         let target = self.clone();
-        let owner = Owner { disk, dir: dir.into(), target, cluster, unsaved: Mutex::default() };
+        let owner = Owner {
+            disk,
+            dir: dir.into(),
+            target,
+            cluster,
+            unsaved: Mutex::default(),
+            has_diverged: AtomicBool::new(false),
+        };
         owner.check_place()?;
         Arc::new(owner).archive(group)
     }
@@ -77,6 +91,28 @@ impl Owner {
     /// Returns the archive under the present name, which another archiver may have changed.
     pub(crate) fn archive(self: &Arc<Self>, group: GroupId) -> Result<Archive> {
         Ok(self.target.archive(&self.record()?.name, group).owned_by(self.clone()))
+    }
+
+    /// Returns the archive of a cluster whose last forced recovery was at `recovery_ms`, or 0.
+    /// The lost nodes may be alive and use the earlier one, or have left writes that only it has.
+    pub(crate) fn archive_after(
+        self: &Arc<Self>,
+        recovery_ms: u64,
+        group: GroupId,
+    ) -> Option<Archive> {
+        let cluster = self.cluster.as_ref()?;
+        let name =
+            if recovery_ms == 0 { cluster.clone() } else { format!("{cluster}-{recovery_ms}") };
+        Some(self.target.archive(&name, group).owned_by(self.clone()))
+    }
+
+    /// Notes whether the cluster lacks the most recent entry of its archive, and so must not prune.
+    pub(crate) fn set_diverged(&self, has_diverged: bool) {
+        self.has_diverged.store(has_diverged, Ordering::Relaxed);
+    }
+
+    fn has_diverged(&self) -> bool {
+        self.has_diverged.load(Ordering::Relaxed)
     }
 
     /// Gives a standalone store a new name, unless it has already left `archive`.
@@ -97,7 +133,8 @@ impl Owner {
         let record = self.record()?;
         if !self.is_standalone() {
             let is_used = record.archives.contains(&absolute(archive.url()));
-            return Ok(!record.is_copy || is_used || catalog.backups.is_empty());
+            let may_use = !record.is_copy || is_used || catalog.backups.is_empty();
+            return Ok(may_use && !self.has_diverged());
         }
 
         let is_own = |backup: &Backup| {
@@ -116,6 +153,10 @@ impl Owner {
     pub(crate) fn other_history(&self, archive: &Archive) -> Error {
         let remedy = if self.is_standalone() {
             "take a backup, which begins an archive for this store".into()
+        } else if self.has_diverged() {
+            "they have writes that this cluster lacks, so its disks were cloned or rolled back; \
+             back up to another target"
+                .into()
         } else {
             format!(
                 "back up to another target, or, if this node was only moved and its old directory \
@@ -153,21 +194,20 @@ impl Owner {
 
     /// Fails if the store has had backups beside `archive`, and no trace of them is left.
     pub(crate) fn check_not_vanished(&self, archive: &Archive) -> Result<()> {
-        let prefix = absolute(&format!("{}/group-", archive.store_url()));
-        if !self.record()?.archives.iter().any(|url| url.starts_with(&prefix)) {
+        // The name of a recovered cluster starts with the one that it had before.
+        let record = self.record()?;
+        let prefix = absolute(&self.target.url_of(&record.name));
+        if !record.archives.iter().any(|url| url.starts_with(&prefix)) || has_trace(archive)? {
             return Ok(());
         }
 
-        // Other objects prove nothing: a backup may have written them after the volume had gone.
-        for archive in archive.of_all_groups()? {
-            if archive.newest_of_group(archive.group())?.is_some()
-                || archive.tips()?.values().any(|tip| tip.backup.is_some())
+        for name in self.target.list("")? {
+            let is_own = name.starts_with(&record.name);
+            if name == AFRESH_FILE
+                || is_own && has_trace(&self.target.archive(&name, archive.group()))?
             {
                 return Ok(());
             }
-        }
-        if self.target.list("")?.iter().any(|name| name == AFRESH_FILE) {
-            return Ok(());
         }
         let url = archive.store_url().into();
         Err(Error::Vanished { url, marker: self.target.url_of(AFRESH_FILE) })
@@ -233,6 +273,19 @@ impl Owner {
         }
         Ok(result)
     }
+}
+
+/// Returns whether any group of the store to which `archive` belongs has had a backup there. Other
+/// objects prove nothing: a backup may have written them after the volume had gone.
+fn has_trace(archive: &Archive) -> Result<bool> {
+    for archive in archive.of_all_groups()? {
+        if archive.newest_of_group(archive.group())?.is_some()
+            || archive.tips()?.values().any(|tip| tip.backup.is_some())
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns a form of `url` that does not depend on the working directory.

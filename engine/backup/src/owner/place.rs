@@ -7,8 +7,8 @@
 //! | is another one, and the original is gone from this host | moved to another file system |
 //! | is another one, on another host | a copy, because the original cannot be seen from here |
 //!
-//! A clone of a whole disk looks like the same directory. `Owner` notices it only once the two
-//! have archived different logs.
+//! A clone of a whole disk looks like the same directory. It is noticed only once the two have
+//! different logs.
 
 use std::fs::Metadata;
 use std::path::{Path, PathBuf};

@@ -39,6 +39,10 @@ pub(super) struct Record {
     pub(super) complete_after_ms: u64,
 }
 
+impl format::Json for Record {
+    const VERSION: u32 = 1;
+}
+
 impl Record {
     /// Returns the record for a name that may have been in use without one.
     pub(super) fn of_used_name(name: String) -> Record {
@@ -121,7 +125,7 @@ mod tests {
         let mut record = Record { name: "store-1".into(), place: Some(place), ..Record::default() };
         record.add_archive("/backups/store-1/group-1".into());
         record.add_entries("ab", 7);
-        check_golden("BACKUP-HISTORY", &format::encode_json(&record));
+        check_golden("v1/BACKUP-HISTORY", &format::encode_json(&record));
     }
 
     #[test]

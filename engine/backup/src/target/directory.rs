@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use strandline_disk::{
     Disk, OpenMode, Pacer, finish_removals, flush_name, flush_names, is_tombstone, remove_name,
 };
+use strandline_engine::Value;
 use strandline_wal::{Error, Result};
 
 use super::time_limit::{self, Caller};
@@ -59,10 +60,14 @@ fn write(
     let file = disk.open(temporary, OpenMode::Create).map_err(describe)?;
 
     // The data is synced before the rename, or the name could survive a power cut without it.
-    // Each slice is synced by itself, so that a commit never queues behind a whole object.
+    // Each slice is written back by itself, so that a commit never queues behind a whole object.
     for start in (0..bytes.len().max(1)).step_by(Pacer::SLICE_LEN) {
-        let slice = &bytes[start..bytes.len().min(start + Pacer::SLICE_LEN)];
-        let write = || file.write_at(slice, start as u64).and_then(|()| file.sync());
+        let end = bytes.len().min(start + Pacer::SLICE_LEN);
+        let slice = &bytes[start..end];
+        let write = || {
+            file.write_at(slice, start as u64)?;
+            if end < bytes.len() { file.write_back(start as u64..end as u64) } else { file.sync() }
+        };
         pacer.wait_and_run(slice.len(), write).map_err(describe)?;
 
         // Stop if the caller has timed out. A late rename could replace a newer version of the
@@ -93,7 +98,7 @@ fn found<T>(result: Result<T>) -> Outcome<Option<T>> {
 }
 
 impl Objects for Directory {
-    fn put(&self, key: &str, bytes: Vec<u8>) -> Outcome<()> {
+    fn put(&self, key: &str, bytes: Value) -> Outcome<()> {
         // Two nodes may write the same object at once, so each needs its own temporary file.
         let temporary = self.root.join(format!("{key}.{}.tmp", random_id()));
         let pacer = self.pacer().take().unwrap_or_else(|| Pacer::new(&*self.disk));
@@ -106,6 +111,21 @@ impl Objects for Directory {
 
         *self.pacer() = Some(pacer);
         Ok(())
+    }
+
+    fn mark(&self, key: &str) -> Outcome<()> {
+        self.run(key, |disk, path, _| {
+            if found(disk.open(path, OpenMode::Create))?.is_none() {
+                let dir = path.parent().expect("an object is in a directory");
+                disk.create_dir_all(dir).map_err(describe)?;
+                disk.open(path, OpenMode::Create).map_err(describe)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn width(&self) -> usize {
+        self.disk.readers_max()
     }
 
     fn get(&self, key: &str) -> Outcome<Option<Vec<u8>>> {

@@ -10,6 +10,10 @@
 //! Each object is one message, so it cannot be truncated or reordered. The tag also covers its
 //! path, so it cannot take the place of another. Nonces are random, because several nodes write
 //! with one key. They are long enough never to repeat.
+//!
+//! An editor may change the line ends of a key file, or its encoding. Objects are therefore written
+//! with the key of the plain text, and read with the key of whichever *spelling* has their ID.
+//! Earlier programs derived the key from the file as it was.
 
 use std::fmt;
 
@@ -32,6 +36,13 @@ const HEADER_LEN: usize = PREFIX_LEN + NONCE_LEN;
 /// [`Target::with_key`](crate::Target::with_key).
 #[derive(Clone)]
 pub struct Key {
+    /// The keys of all spellings of the secret. The first is used for writing.
+    spellings: Vec<Derived>,
+}
+
+/// The values that are derived from one spelling of a secret.
+#[derive(Clone)]
+struct Derived {
     cipher: [u8; 32],
     /// The key of the HMAC that names chunks. A plain hash would let a reader of the target confirm
     /// a guess of their contents.
@@ -40,9 +51,39 @@ pub struct Key {
     id: [u8; ID_LEN],
 }
 
+impl Derived {
+    fn from_secret(secret: &[u8]) -> Derived {
+        let id = hmac(secret, b"strandline backup key id");
+        Derived {
+            cipher: hmac(secret, b"strandline backup cipher"),
+            names: hmac(secret, b"strandline backup chunk names"),
+            id: *id.first_chunk().expect("a hash is longer than an ID"),
+        }
+    }
+}
+
+/// Returns the forms in which editors save `secret`, starting with the plain one. A secret that is
+/// not text has only one.
+fn spellings(secret: &[u8]) -> Vec<Vec<u8>> {
+    const MARK: &str = "\u{feff}";
+
+    let mut all = Vec::new();
+    if let Ok(text) = str::from_utf8(&cipher::without_mark(secret)) {
+        let plain = text.trim_ascii().replace("\r\n", "\n").replace('\r', "\n");
+        for mark in ["", MARK] {
+            all.extend(
+                ["\n", "\r\n", "\r"].map(|end| [mark, &plain.replace('\n', end)].concat().into()),
+            );
+        }
+    }
+    all.push(secret.trim_ascii().to_vec());
+    all.dedup();
+    all
+}
+
 impl fmt::Debug for Key {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "Key({})", hex(&self.id))
+        write!(out, "Key({})", self.id())
     }
 }
 
@@ -59,15 +100,15 @@ impl Key {
     pub const LEN_MAX: usize = 1024;
 
     /// Derives a key from the contents of a key file, without surrounding white space. They must be
-    /// random, because a reader of the target can try passwords at full speed.
+    /// random, because a reader of the target can try passwords at full speed. In a text, the kind
+    /// of line ends, a byte order mark and a change to UTF-16 make no difference.
     ///
     /// # Errors
     ///
     /// [`Error::InvalidInput`] if the secret is too short or too long, or if this build or this
     /// processor cannot encrypt.
     pub fn new(secret: &[u8]) -> Result<Key> {
-        let secret = secret.trim_ascii();
-        if !(Self::LEN_MIN..=Self::LEN_MAX).contains(&secret.len()) {
+        if !(Self::LEN_MIN..=Self::LEN_MAX).contains(&secret.trim_ascii().len()) {
             return Err(Error::InvalidInput(format!(
                 "a backup key needs {} to {} bytes; generate one with: head -c 32 /dev/urandom | \
                  base64",
@@ -76,23 +117,30 @@ impl Key {
             )));
         }
         cipher::check_support().map_err(|reason| Error::InvalidInput(reason.into()))?;
+        let spellings = spellings(secret).iter().map(|one| Derived::from_secret(one)).collect();
+        Ok(Key { spellings })
+    }
 
-        let id = hmac(secret, b"strandline backup key id");
-        Ok(Key {
-            cipher: hmac(secret, b"strandline backup cipher"),
-            names: hmac(secret, b"strandline backup chunk names"),
-            id: *id.first_chunk().expect("a hash is longer than an ID"),
-        })
+    fn for_writing(&self) -> &Derived {
+        &self.spellings[0]
+    }
+
+    fn with_id(&self, id: &[u8]) -> Option<&Derived> {
+        self.spellings.iter().find(|one| one.id == id)
     }
 
     /// Returns the ID that each encrypted object shows in clear. It reveals nothing about the key.
     #[doc(hidden)]
     pub fn id(&self) -> String {
-        hex(&self.id)
+        hex(&self.for_writing().id)
     }
 
     pub(super) fn chunk_name(&self, bytes: &[u8]) -> String {
-        hex(&hmac(&self.names, bytes))
+        hex(&hmac(&self.for_writing().names, bytes))
+    }
+
+    pub(super) fn is_chunk_name(&self, name: &str, bytes: &[u8]) -> bool {
+        self.spellings.iter().any(|one| hex(&hmac(&one.names, bytes)) == name)
     }
 
     /// Encrypts the object at `path`. Fails if the system has no random numbers.
@@ -101,12 +149,13 @@ impl Key {
     }
 
     fn encrypt_with(&self, nonce: &[u8; NONCE_LEN], path: &str, bytes: &[u8]) -> Vec<u8> {
-        let prefix = [&MAGIC[..], &VERSION.to_le_bytes(), &self.id].concat();
+        let key = self.for_writing();
+        let prefix = [&MAGIC[..], &VERSION.to_le_bytes(), &key.id].concat();
         let mut object = [&prefix[..], nonce, bytes, &[0; TAG_LEN]].concat();
 
         let (text, tag) = object[HEADER_LEN..].split_last_chunk_mut().expect("it has a tag");
         let associated = [&prefix[..], path.as_bytes()].concat();
-        cipher::encrypt(self.cipher, nonce, &associated, text, tag);
+        cipher::encrypt(key.cipher, nonce, &associated, text, tag);
         object
     }
 
@@ -125,7 +174,8 @@ impl Key {
             let (nonce, rest) = rest.split_first_chunk_mut::<NONCE_LEN>()?;
             let (text, tag) = rest.split_last_chunk_mut::<TAG_LEN>()?;
             let associated = [&prefix[..], path.as_bytes()].concat();
-            Some(cipher::decrypt(self.cipher, nonce, &associated, text, tag))
+            let key = self.with_id(&prefix[PREFIX_LEN - ID_LEN..])?;
+            Some(cipher::decrypt(key.cipher, nonce, &associated, text, tag))
         };
         if is_authentic() != Some(true) {
             let reason = "it fails authentication, so it has been changed, truncated or moved";
@@ -148,10 +198,10 @@ pub(super) fn mismatch(key: Option<&Key>, object: &[u8]) -> Option<String> {
     let id = object.get(PREFIX_LEN - ID_LEN..PREFIX_LEN).filter(|_| object.starts_with(MAGIC));
     match (key, id) {
         (None, Some(_)) => Some("it is encrypted, but no key was given".into()),
-        (Some(key), Some(id)) if id != key.id => Some(format!(
+        (Some(key), Some(id)) if key.with_id(id).is_none() => Some(format!(
             "it is encrypted with another key, whose ID is {} and not {}",
             hex(id),
-            hex(&key.id)
+            key.id()
         )),
         (Some(_), None) if object.starts_with(JSON_START) => {
             Some("it is not encrypted, but a key was given".into())
@@ -163,6 +213,7 @@ pub(super) fn mismatch(key: Option<&Key>, object: &[u8]) -> Option<String> {
 #[cfg(feature = "encryption")]
 mod cipher {
     use graviola::aead::XChaCha20Poly1305;
+    pub(super) use strandline_disk::text::without_mark;
 
     use super::{NONCE_LEN, TAG_LEN};
 
@@ -213,6 +264,10 @@ mod cipher {
         Err(UNSUPPORTED.into())
     }
 
+    pub(super) fn without_mark(_: &[u8]) -> Vec<u8> {
+        unreachable!("{UNSUPPORTED}")
+    }
+
     pub(super) fn encrypt(_: [u8; 32], _: &[u8], _: &[u8], _: &mut [u8], _: &mut [u8; TAG_LEN]) {
         unreachable!("{UNSUPPORTED}")
     }
@@ -235,7 +290,38 @@ mod tests {
 
     #[test]
     fn an_encrypted_object_matches_its_golden_file() {
-        check_golden("encrypted", &key().encrypt_with(&[7; NONCE_LEN], PATH, b"content"));
+        check_golden("v1/encrypted", &key().encrypt_with(&[7; NONCE_LEN], PATH, b"content"));
+    }
+
+    /// Regression: the backups no longer opened after an editor had saved a key of several lines.
+    #[test]
+    fn a_key_reads_what_any_spelling_of_its_file_has_written() {
+        let files = [("", "\n"), ("", "\r\n"), ("\u{feff}", "\r\n"), ("\u{feff}", "\n")]
+            .map(|(mark, end)| format!("{mark}0123456789abcdef{end}0123456789abcdef{end}"));
+        let keys = files.each_ref().map(|file| Key::new(file.as_bytes()).unwrap());
+        assert!(keys.iter().all(|key| key.id() == keys[0].id()));
+
+        let utf16 = files[2].encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
+        assert_eq!(Key::new(&utf16).unwrap().id(), keys[0].id());
+
+        // Earlier programs derived the key from the bytes of the file.
+        let exact = |file: &[u8]| Key { spellings: vec![Derived::from_secret(file.trim_ascii())] };
+        let reads = |reader: &Key, writer: &Key| {
+            let object = writer.encrypt(PATH, b"content").unwrap();
+            reader.decrypt(PATH, object).is_ok()
+                && reader.is_chunk_name(&writer.chunk_name(b"content"), b"content")
+        };
+        for file in &files {
+            assert!(keys.iter().all(|key| reads(key, &exact(file.as_bytes()))), "{file:?}");
+        }
+        for file in [
+            &b"mixed line ends\r\nin three lines\nof text"[..],
+            &utf16,
+            &[0xff, b'\r', b'\n', 1].repeat(8),
+        ] {
+            assert!(reads(&Key::new(file).unwrap(), &exact(file)));
+            assert!(!reads(&keys[0], &exact(file)));
+        }
     }
 
     #[test]

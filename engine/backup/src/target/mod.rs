@@ -14,7 +14,8 @@ use std::fmt::Debug;
 use std::path::{Path, is_separator};
 use std::sync::Arc;
 
-use strandline_disk::{Disk, RealDisk, SyncMethod};
+use strandline_disk::{Disk, RealDisk, SyncMethod, is_system_file};
+use strandline_engine::Value;
 
 use crate::{Error, Result, format};
 
@@ -29,7 +30,13 @@ type Outcome<T> = std::result::Result<T, String>;
 /// Stores objects under keys that consist of names separated by `/`.
 trait Objects: Debug + Send + Sync {
     /// Creates or replaces an object, atomically and durably.
-    fn put(&self, key: &str, bytes: Vec<u8>) -> Outcome<()>;
+    fn put(&self, key: &str, bytes: Value) -> Outcome<()>;
+    /// Creates an empty object under a new key. It need not survive a power cut.
+    fn mark(&self, key: &str) -> Outcome<()> {
+        self.put(key, Vec::new().into())
+    }
+    /// Returns the number of chunks that are worth transferring at once.
+    fn width(&self) -> usize;
     /// Returns an object, or `None` if it does not exist.
     fn get(&self, key: &str) -> Outcome<Option<Vec<u8>>>;
     /// Returns the names of the objects and directories in `dir`, which need not exist.
@@ -69,9 +76,9 @@ impl Target {
         #[cfg(feature = "s3")]
         if let Some(location) = url.strip_prefix("s3://") {
             let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-            let objects = s3::Bucket::open(bucket)
+            let objects = s3::Bucket::open(bucket, prefix)
                 .map_err(|reason| Error::InvalidInput(format!("cannot use {url}: {reason}")))?;
-            let prefix = prefix.trim_matches('/').into();
+            let prefix = String::new();
             let url = url.trim_end_matches('/').into();
             return Ok(Target { objects: Arc::new(objects), prefix, url, encryption: None });
         }
@@ -157,6 +164,14 @@ impl Target {
         self.encryption.as_ref().map_or_else(|| format::hash(bytes), |key| key.chunk_name(bytes))
     }
 
+    /// Returns whether `name` is that of a chunk with these contents.
+    pub(crate) fn is_chunk_name(&self, name: &str, bytes: &[u8]) -> bool {
+        match &self.encryption {
+            Some(key) => key.is_chunk_name(name, bytes),
+            None => format::hash(bytes) == name,
+        }
+    }
+
     /// Returns `STORE/group-N/DIR/NAME` for an object of an archive. Encryption binds the object to
     /// this path. It leaves out the rest of the URL, so that backups can be copied elsewhere.
     fn path_of(&self, name: &str) -> String {
@@ -164,12 +179,24 @@ impl Target {
         url.rmatch_indices(is_separator).nth(3).map_or(&*url, |(at, _)| &url[at + 1..]).to_owned()
     }
 
-    pub(crate) fn put(&self, name: &str, mut bytes: Vec<u8>) -> Result<()> {
+    /// Returns the number of chunks that are worth transferring at once.
+    pub(crate) fn width(&self) -> usize {
+        self.objects.width()
+    }
+
+    pub(crate) fn put(&self, name: &str, bytes: impl Into<Value>) -> Result<()> {
+        let mut bytes = bytes.into();
         if let Some(key) = &self.encryption {
-            bytes =
-                key.encrypt(&self.path_of(name), &bytes).map_err(self.failed("encrypt", name))?;
+            let encrypted = key.encrypt(&self.path_of(name), &bytes);
+            bytes = encrypted.map_err(self.failed("encrypt", name))?.into();
         }
         self.objects.put(&self.key(name), bytes).map_err(self.failed("write", name))
+    }
+
+    /// Creates an empty object under a new name, which others see at once but which a power cut may
+    /// remove.
+    pub(crate) fn mark(&self, name: &str) -> Result<()> {
+        self.objects.mark(&self.key(name)).map_err(self.failed("write", name))
     }
 
     pub(crate) fn get(&self, name: &str) -> Result<Vec<u8>> {
@@ -192,6 +219,8 @@ impl Target {
     /// Returns the names in `dir`, sorted.
     pub(crate) fn list(&self, dir: &str) -> Result<Vec<String>> {
         let mut names = self.objects.list(&self.key(dir)).map_err(self.failed("list", dir))?;
+        // A copy from a directory takes the files of the system into a bucket too.
+        names.retain(|name| !is_system_file(name));
         names.sort_unstable();
         Ok(names)
     }

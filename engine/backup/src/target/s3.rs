@@ -2,17 +2,23 @@
 //! `object_store` crate.
 //!
 //! Each call drives a private single-threaded runtime on the caller's thread.
+//!
+//! Objects have the prefix exactly as the user has typed it. Earlier programs percent-encoded some
+//! of its characters, such as `é`, `~` and `%`. A store's directory that exists under that *former*
+//! prefix is still read and written there, so that each archive stays in one piece.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use hmac::{Hmac, KeyInit, Mac};
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::client::{
     CryptoProvider, DigestAlgorithm, DigestContext, HmacContext, Signer, SigningAlgorithm,
 };
-use object_store::path::Path;
+use object_store::path::{Path, PathPart};
 use object_store::{ClientConfigKey, Error, ObjectStore, ObjectStoreExt, RetryConfig};
 use sha2::{Digest, Sha256};
+use strandline_engine::Value;
 use tokio::runtime::Runtime;
 
 use super::{Objects, Outcome, checked_len};
@@ -26,13 +32,16 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub(super) struct Bucket {
-    store: AmazonS3,
+    store: Box<dyn ObjectStore>,
+    prefix: String,
+    /// The names directly below the former prefix, once they have been listed.
+    former: OnceLock<Vec<String>>,
     /// `None` only while the bucket is being dropped.
     runtime: Option<Runtime>,
 }
 
 impl Bucket {
-    pub(super) fn open(bucket: &str) -> Outcome<Self> {
+    pub(super) fn open(bucket: &str, prefix: &str) -> Outcome<Self> {
         if !graviola::util::is_cpu_supported() {
             return Err("this processor lacks the instructions that TLS needs".into());
         }
@@ -43,7 +52,7 @@ impl Bucket {
             retry_timeout: RETRY_TIMEOUT,
             ..RetryConfig::default()
         };
-        let store = AmazonS3Builder::from_env()
+        let builder = AmazonS3Builder::from_env()
             .with_bucket_name(bucket)
             .with_crypto_provider(std::sync::Arc::new(Crypto))
             // Plain HTTP is used only if the configured endpoint starts with `http://`.
@@ -51,11 +60,56 @@ impl Bucket {
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST_TIMEOUT)
             // Not every compatible store has bulk deletion.
             .with_disable_bulk_delete(true)
-            .with_retry(retry)
-            .build()
-            .map_err(describe)?;
+            .with_retry(retry);
+
+        let endpoint = builder.get_config_value(&AmazonS3ConfigKey::S3Endpoint);
+        let endpoint = endpoint.or_else(|| builder.get_config_value(&AmazonS3ConfigKey::Endpoint));
+        let is_plain = endpoint.is_some_and(|url| url.to_ascii_lowercase().starts_with("http://"));
+        let store = match builder.clone().build() {
+            // The HTTP client refuses to start on a system without root certificates. They are
+            // tried first, because the credentials may come from another service over HTTPS.
+            Err(_) if is_plain => {
+                let no_roots = AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates);
+                builder.with_config(no_roots, "true").build()
+            }
+            built => built,
+        };
+        Self::new(Box::new(store.map_err(describe)?), prefix)
+    }
+
+    fn new(store: Box<dyn ObjectStore>, prefix: &str) -> Outcome<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        Ok(Self { store, runtime: Some(runtime.map_err(|error| error.to_string())?) })
+        let runtime = Some(runtime.map_err(|error| error.to_string())?);
+        Ok(Self { store, prefix: prefix.into(), former: OnceLock::new(), runtime })
+    }
+
+    /// Returns the path of an object or a directory in the bucket.
+    fn path(&self, key: &str) -> Outcome<Path> {
+        let whole = format!("{}/{key}", self.prefix);
+        let is_former = self.former()?.iter().any(|name| key.split('/').next() == Some(name));
+        Ok(if is_former { Path::from(whole) } else { literal(&whole) })
+    }
+
+    /// Returns the names directly below the former prefix, if that differs from the present one.
+    fn former(&self) -> Outcome<&[String]> {
+        if let Some(names) = self.former.get() {
+            return Ok(names);
+        }
+
+        let former = Path::from(&*self.prefix);
+        let names = match (former != literal(&self.prefix)).then(|| self.names_in(&former)) {
+            // The credentials may allow only the prefix that the user knows.
+            None | Some(Err(Error::PermissionDenied { .. })) => Vec::new(),
+            Some(names) => names.map_err(describe)?,
+        };
+        Ok(self.former.get_or_init(|| names))
+    }
+
+    fn names_in(&self, dir: &Path) -> object_store::Result<Vec<String>> {
+        let found = self.run(self.store.list_with_delimiter(Some(dir)))?;
+        let paths = found.objects.iter().map(|object| &object.location);
+        let names = paths.chain(&found.common_prefixes).filter_map(Path::filename);
+        Ok(names.map(str::to_owned).collect())
     }
 
     fn run<T>(&self, future: impl Future<Output = T>) -> T {
@@ -72,6 +126,12 @@ impl Drop for Bucket {
     }
 }
 
+/// Returns the path that has the characters of `text`. Only the parts that no request can name are
+/// encoded: `.`, `..` and those with control characters.
+fn literal(text: &str) -> Path {
+    text.split('/').map(|part| PathPart::parse(part).unwrap_or_else(|_| part.into())).collect()
+}
+
 /// Describes an error on one line, with its root cause, such as a refused connection.
 fn describe(error: Error) -> String {
     let mut text = error.to_string();
@@ -85,12 +145,19 @@ fn describe(error: Error) -> String {
 }
 
 impl Objects for Bucket {
-    fn put(&self, key: &str, bytes: Vec<u8>) -> Outcome<()> {
-        self.run(self.store.put(&Path::from(key), bytes.into())).map(drop).map_err(describe)
+    fn put(&self, key: &str, bytes: Value) -> Outcome<()> {
+        self.run(self.store.put(&self.path(key)?, bytes.to_vec().into()))
+            .map(drop)
+            .map_err(describe)
+    }
+
+    fn width(&self) -> usize {
+        // Two chunks share the link, and are together as large as `REQUEST_TIMEOUT` allows for.
+        2
     }
 
     fn get(&self, key: &str) -> Outcome<Option<Vec<u8>>> {
-        let object = match self.run(self.store.get(&Path::from(key))) {
+        let object = match self.run(self.store.get(&self.path(key)?)) {
             Err(Error::NotFound { .. }) => return Ok(None),
             object => object.map_err(describe)?,
         };
@@ -99,15 +166,19 @@ impl Objects for Bucket {
     }
 
     fn list(&self, dir: &str) -> Outcome<Vec<String>> {
-        let dir = Path::from(dir);
-        let found = self.run(self.store.list_with_delimiter(Some(&dir))).map_err(describe)?;
-        let paths = found.objects.iter().map(|object| &object.location);
-        let names = paths.chain(&found.common_prefixes).filter_map(Path::filename);
-        Ok(names.map(str::to_owned).collect())
+        let former = if dir.is_empty() { self.former()? } else { &[] };
+        let mut names = match self.names_in(&self.path(dir)?) {
+            // The credentials may allow only the former prefix.
+            Err(Error::PermissionDenied { .. }) if !former.is_empty() => Vec::new(),
+            names => names.map_err(describe)?,
+        };
+        names.retain(|name| !former.contains(name));
+        names.extend_from_slice(former);
+        Ok(names)
     }
 
     fn delete(&self, key: &str) -> Outcome<()> {
-        match self.run(self.store.delete(&Path::from(key))) {
+        match self.run(self.store.delete(&self.path(key)?)) {
             Err(Error::NotFound { .. }) => Ok(()),
             deleted => deleted.map_err(describe),
         }
@@ -173,5 +244,37 @@ impl HmacContext for Context<Hmac<Sha256>> {
     fn finish(&mut self) -> object_store::Result<&[u8]> {
         self.1 = self.0.clone().finalize().into_bytes().into();
         Ok(&self.1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use object_store::memory::InMemory;
+
+    use super::*;
+
+    /// Regression: the objects had other names than the user's tools looked for.
+    #[test]
+    fn a_prefix_is_used_as_it_is_and_a_store_under_its_encoded_form_stays_there() {
+        let memory = Arc::new(InMemory::new());
+        let open = |prefix| Bucket::new(Box::new(memory.clone()), prefix).unwrap();
+        let put =
+            |bucket: &Bucket, key: &str| bucket.put(key, key.as_bytes().to_vec().into()).unwrap();
+        let root = open("");
+        put(&root, "caf%C3%A9/%7E5%25/store-old/first");
+
+        let bucket = open("café//~5%/");
+        put(&bucket, "store-old/second");
+        put(&bucket, "store-new/first");
+        assert_eq!(bucket.list("").unwrap(), ["store-new", "store-old"]);
+        assert!(bucket.get("store-old/first").unwrap().is_some());
+        assert_eq!(root.list("café/~5%").unwrap(), ["store-new"]);
+        assert_eq!(root.list("caf%C3%A9/%7E5%25/store-old").unwrap(), ["first", "second"]);
+
+        // The URL may also name the directory of the store.
+        open("café/~5%/store-old").delete("first").unwrap();
+        assert_eq!(bucket.list("store-old").unwrap(), ["second"]);
     }
 }

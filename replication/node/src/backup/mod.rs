@@ -14,10 +14,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_backup::{RESTORED_FILE, Source};
+use strandline_backup::{Election, RESTORED_FILE, Source};
 use strandline_disk::replace_file;
 use strandline_engine::{Engine, Index, StateMachine};
 use strandline_replication::group::GroupMachine;
+use strandline_replication::{SEED_TERM_GAP, saved_term_at};
 
 use crate::platform::clock::{Delay, Instant};
 use crate::platform::disk;
@@ -193,5 +194,23 @@ impl Source for GroupSource {
     fn replication_state_len(&self, machine_state: &[u8]) -> usize {
         let len = strandline_replication::replication_state_len(machine_state);
         len.filter(|_| self.node.is_some()).unwrap_or(0)
+    }
+
+    fn election_at(&self, index: Index) -> Option<Election> {
+        // The state is read second, so it includes at least the entries that were flushed by then.
+        if self.node.is_none() || index > self.engine().flushed() {
+            return None;
+        }
+        let start = saved_term_at(&self.engine().machine_state(), index)?;
+        Some(Election { term: start.term.0, mark: start.mark })
+    }
+
+    fn is_rebuilt_since(&self, term: u64) -> bool {
+        let own = self.group.status().cluster.map_or(0, |cluster| cluster.replica.term.0);
+        own.saturating_sub(term) > SEED_TERM_GAP / 2
+    }
+
+    fn recovery_ms(&self) -> Option<u64> {
+        Some(self.node.as_ref()?.map()?.recoveries_ms.last().copied().unwrap_or(0))
     }
 }

@@ -49,7 +49,7 @@ use crate::{Result, Term};
 /// The *seed*, which is the survivor from which a group is rebuilt, skips this many terms. Clients
 /// and other nodes prefer the leader with the highest term, and the lost members may have held
 /// elections that the seed never heard of.
-pub(crate) const SEED_TERM_GAP: u64 = 1_000_000;
+pub const SEED_TERM_GAP: u64 = 1_000_000;
 
 /// The name of the file in the group's directory. It holds `SLCP`, a version (4 bytes), the index,
 /// term and mark of an entry (8 bytes each), and a CRC-32 of those bytes.

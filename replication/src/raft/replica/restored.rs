@@ -16,7 +16,7 @@ use strandline_engine::{Engine, EngineOptions, GroupId, Index};
 use crate::ids::DirectoryId;
 use crate::raft::applied_state::machine::Replicated;
 use crate::raft::storage::hard_state::{HardState, HardStateFile};
-use crate::{Member, MemberRole, Membership, ReplicaId, Result, Term};
+use crate::{Member, MemberRole, Membership, ReplicaId, Result, Term, TermStart};
 
 /// The term that the restored entries are said to have.
 const RESTORED_TERM: u64 = 1;
@@ -69,4 +69,10 @@ pub fn restored_directory(group: GroupId) -> DirectoryId {
 /// state, or `None` if the state is not a replica's.
 pub fn replication_state_len(machine_state: &[u8]) -> Option<usize> {
     Replicated::decode(machine_state).ok().map(|(_, inner)| machine_state.len() - inner.len())
+}
+
+/// Returns the start of the term of the entry at `index`, if a replica's saved machine state knows
+/// it. The state must include that entry.
+pub fn saved_term_at(machine_state: &[u8], index: Index) -> Option<TermStart> {
+    Replicated::decode(machine_state).ok()?.0.terms.at(index)
 }

@@ -115,9 +115,11 @@ fn list(path: &Path) -> Result<Vec<PathBuf>> {
     if path.is_dir() {
         let paths = std::fs::read_dir(path).map_err(failed)?.map(|entry| Ok(entry?.path()));
         let mut paths = paths.collect::<std::io::Result<Vec<_>>>().map_err(failed)?;
-        // Redis writes a new manifest under a temporary name.
-        let is_temporary = |name: &OsStr| name.as_bytes().starts_with(b"temp-");
-        paths.retain(|path| is_manifest(path) && !path.file_name().is_some_and(is_temporary));
+        // Redis writes a new manifest under a temporary name, and macOS may add a `._NAME`.
+        let is_other = |name: &OsStr| {
+            name.as_bytes().starts_with(b"temp-") || name.as_bytes().starts_with(b"._")
+        };
+        paths.retain(|path| is_manifest(path) && !path.file_name().is_some_and(is_other));
         [manifest] = <[PathBuf; 1]>::try_from(paths).map_err(|paths| {
             refused(format!(
                 "{} has {} manifests; name one of them, an RDB file or the appendonlydir of Redis",

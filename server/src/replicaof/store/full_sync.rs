@@ -22,8 +22,6 @@ use super::timeline::TimelineHistory;
 
 /// The staging directory, beside the log and state directories.
 pub const INCOMING_DIR: &str = "copy.incoming";
-/// Exists in any directory that is the root of a file system, and cannot be removed.
-const LOST_AND_FOUND: &str = "lost+found";
 
 /// A checkpoint that is being received.
 #[derive(Debug)]
@@ -67,9 +65,7 @@ fn malformed(reason: impl Into<String>) -> Error {
 fn clear(disk: &dyn Disk, dir: &Path) -> Result<()> {
     disk.create_dir_all(dir)?;
     for name in disk.list(dir)? {
-        if name != LOST_AND_FOUND {
-            disk.remove(&dir.join(name))?;
-        }
+        disk.remove(&dir.join(name))?;
     }
     Ok(disk.sync_dir(dir)?)
 }

@@ -1,9 +1,12 @@
 //! Backups and imports through the command line. The scripts in `server/tests/system/end_to_end` go further.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+
 use crate::common::client::encode;
 use crate::common::directory::Directory;
 use crate::common::node::Node;
-use crate::common::process::{assert_exit, shell, strandline};
+use crate::common::process::{assert_exit, binary, run, shell, strandline};
 
 #[test]
 fn a_backup_started_by_bgsave_restores_the_state_before_a_mistake() {
@@ -38,14 +41,42 @@ fn a_backup_whose_target_hangs_fails_and_blocks_no_later_one() {
 
     // Opening a pipe that has no writer hangs, as on a file system whose server is gone.
     let target = server.dir.sibling("backups");
-    let make_pipe = "cd */group-*/backups && mkfifo 0000000000001-1.json";
+    let make_pipe = "cd */group-*/backups && mkfifo 9999999999999-1.json";
     assert_exit(shell(&target, make_pipe), 0, "");
     assert_exit(server.admin("backup create"), 3, "has not answered for 30 seconds");
     client.await_word("status", "backup-failed");
 
-    assert_exit(shell(&target, "rm */group-*/backups/0000000000001-1.json"), 0, "");
+    assert_exit(shell(&target, "rm */group-*/backups/9999999999999-1.json"), 0, "");
     assert_exit(server.admin("backup create"), 0, "");
     client.await_word("info persistence", "rdb_last_bgsave_status:ok");
+}
+
+/// Regression: the client did not start without them, and encoded the prefix twice.
+#[test]
+fn a_bucket_over_plain_http_needs_no_root_certificates_and_gets_the_prefix_as_typed() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let (sender, requests) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map(Result::unwrap) {
+            let lines = BufReader::new(&stream).lines().map(Result::unwrap);
+            let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+            sender.send(head[0].clone()).unwrap();
+            stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n<ListBucketResult/>").unwrap();
+        }
+    });
+
+    let dir = Directory::new();
+    let no_roots = dir.sibling("no-roots");
+    std::fs::create_dir(&no_roots).unwrap();
+    let mut command = binary();
+    command.env("SSL_CERT_FILE", "/dev/null").env("SSL_CERT_DIR", no_roots);
+    command.env("AWS_ACCESS_KEY_ID", "test").env("AWS_SECRET_ACCESS_KEY", "test");
+    command.env("AWS_ENDPOINT_URL_S3", endpoint).env("NO_PROXY", "127.0.0.1");
+
+    let (_, output) = run(&mut command, "backup list s3://bucket/crème");
+    assert!(output.contains("holds no backups"), "{output}");
+    assert!(requests.try_iter().any(|request| request.contains("prefix=cr%C3%A8me")));
 }
 
 #[test]
