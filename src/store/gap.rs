@@ -142,6 +142,8 @@ impl Gap {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use strandline_disk::SimulatedDisk;
     use strandline_disk::simulated::Survival;
 
