@@ -22,7 +22,7 @@ use crate::store::Store;
 use crate::store::replicated_log::format::encode_failure;
 use crate::store::write::command::{Command, CommandResult, Context, Effect, Failure, Obstacle};
 use crate::store::write::{Action, Write};
-use crate::{AsValue, CommandError, Db, Error, Position, Result, Transaction, VALUE_LEN_MAX};
+use crate::{CommandError, Db, Error, Position, Result, Transaction, VALUE_LEN_MAX};
 
 /// The most bytes of an encoded command.
 const COMMAND_LEN_MAX: usize = VALUE_LEN_MAX;
@@ -277,8 +277,8 @@ impl<M: Machine> MachineHandle<M> {
     fn encode(command: &M::Command) -> Result<(Arc<Command>, Write)> {
         refuse_nesting()?;
         Command::check_none_is_running()?;
-        let bytes = <M::Command as AsValue<M::Command>>::to_value(command)?.into_owned();
-        check_len("it has", bytes.len(), COMMAND_LEN_MAX)?;
+        let bytes = value::encode_within::<M::Command>(command, COMMAND_LEN_MAX)?;
+        let bytes = bytes.ok_or_else(|| too_large("it has", COMMAND_LEN_MAX))?;
 
         let command = Arc::new(Command::new(bytes, M::VERSION));
         Ok((Arc::clone(&command), Write::durable(Action::Command(command))))
@@ -431,10 +431,13 @@ fn encode_outcome<T: Serialize + DeserializeOwned + 'static>(
     subject: &str,
     outcome: &T,
 ) -> Result<Vec<u8>, CommandError> {
-    let bytes = <T as AsValue<T>>::to_value(outcome);
+    let bytes = value::encode_within::<T>(outcome, REPLY_LEN_MAX);
     let bytes = bytes.map_err(|error| CommandError::Failed(message(error)))?;
-    check_len(subject, bytes.len(), REPLY_LEN_MAX)?;
-    Ok(bytes.into_owned())
+    bytes.ok_or_else(|| too_large(subject, REPLY_LEN_MAX))
+}
+
+fn too_large(subject: &str, limit: usize) -> CommandError {
+    CommandError::TooLarge(format!("{subject} more than the limit of {limit} bytes"))
 }
 
 fn check_len(subject: &str, len: usize, limit: usize) -> Result<(), CommandError> {

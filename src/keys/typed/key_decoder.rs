@@ -11,6 +11,7 @@ use serde::de::value::{Error, U32Deserializer};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Error as _, Visitor};
 
 use super::key_encoder::{END, ESCAPE, FIRST_TAG};
+use super::limits::Nesting;
 
 type Result<T> = std::result::Result<T, Error>;
 
@@ -19,7 +20,7 @@ pub(super) fn decode<K: DeserializeOwned>(bytes: &[u8]) -> Result<K> {
 }
 
 pub(crate) fn decode_with<'de, S: DeserializeSeed<'de>>(seed: S, bytes: &[u8]) -> Result<S::Value> {
-    let mut decoder = Decoder { rest: bytes, is_at_element: false };
+    let mut decoder = Decoder { rest: bytes, is_at_element: false, nesting: Nesting::default() };
     let key = seed.deserialize(&mut decoder)?;
     if decoder.rest.is_empty() { Ok(key) } else { Err(Error::custom("the key is too long")) }
 }
@@ -28,6 +29,7 @@ struct Decoder<'a> {
     rest: &'a [u8],
     /// Whether the next byte starts an element, and so may be [`ESCAPE`].
     is_at_element: bool,
+    nesting: Nesting,
 }
 
 fn truncated() -> Error {
@@ -35,6 +37,14 @@ fn truncated() -> Error {
 }
 
 impl Decoder<'_> {
+    /// Decodes a part one level further down.
+    fn nested<T>(&mut self, decode: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        self.nesting.enter()?;
+        let part = decode(self);
+        self.nesting.leave();
+        part
+    }
+
     fn fixed<const LEN: usize>(&mut self) -> Result<[u8; LEN]> {
         if std::mem::take(&mut self.is_at_element) {
             self.rest = self.rest.strip_prefix(&[ESCAPE]).unwrap_or(self.rest);
@@ -137,7 +147,10 @@ impl<'de> de::Deserializer<'de> for &mut Decoder<'_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        if self.variant(2)? == 0 { visitor.visit_none() } else { visitor.visit_some(self) }
+        if self.variant(2)? == 0 {
+            return visitor.visit_none();
+        }
+        self.nested(|decoder| visitor.visit_some(decoder))
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &str, visitor: V) -> Result<V::Value> {
@@ -198,7 +211,7 @@ impl<'de> de::SeqAccess<'de> for Elements<'_, '_> {
         }
 
         self.left = self.left.map(|left| left - 1);
-        let element = seed.deserialize(&mut *self.decoder)?;
+        let element = self.decoder.nested(|decoder| seed.deserialize(decoder))?;
         if self.left.is_none() && self.decoder.rest.len() == before {
             // Such a sequence would never end.
             return Err(Error::custom("an element of a sequence has no bytes"));
@@ -215,7 +228,7 @@ impl<'de> de::MapAccess<'de> for Elements<'_, '_> {
     }
 
     fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value> {
-        seed.deserialize(&mut *self.decoder)
+        self.decoder.nested(|decoder| seed.deserialize(decoder))
     }
 }
 
@@ -237,7 +250,7 @@ impl<'de> de::VariantAccess<'de> for &mut Decoder<'_> {
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value> {
-        seed.deserialize(self)
+        self.nested(|decoder| seed.deserialize(decoder))
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value> {

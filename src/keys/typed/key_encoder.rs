@@ -16,7 +16,9 @@ use serde::Serialize;
 use serde::de::value::Error;
 use serde::ser::{self, Error as _};
 
+use super::limits::{DEPTH_MAX, TOO_DEEP};
 use super::order::keeps_order;
+use crate::KEY_LEN_MAX;
 use crate::keys::range::Unordered;
 
 /// Ends a string, a sequence or a map.
@@ -25,6 +27,9 @@ pub(super) const END: u8 = 0;
 pub(super) const ESCAPE: u8 = 1;
 /// The tag of the first variant. `false` and `None` count as first variants.
 pub(super) const FIRST_TAG: u8 = 2;
+
+/// Encoding stops here. A key between this and its limit can be looked up, and is not found.
+const LEN_MAX: usize = 16 * KEY_LEN_MAX;
 
 type Result<T = ()> = std::result::Result<T, Error>;
 
@@ -48,12 +53,22 @@ struct Encoder {
     is_at_element: bool,
     /// Whether the current part has written text. It is cleared at the end of each part.
     is_text: bool,
+    /// The number of parts that have begun and not ended, without those of newtype structs.
+    depth: u16,
     checks_order: bool,
     unordered: Option<Unordered>,
 }
 
 impl Encoder {
+    fn check_room(&self, len: usize) -> Result {
+        if self.out.len() + len > LEN_MAX {
+            return Err(Error::custom("a key has at most 64 KiB"));
+        }
+        Ok(())
+    }
+
     fn fixed(&mut self, bytes: &[u8]) -> Result {
+        self.check_room(bytes.len())?;
         if std::mem::take(&mut self.is_at_element) && bytes[0] <= ESCAPE {
             self.out.push(ESCAPE);
         }
@@ -76,7 +91,12 @@ impl Encoder {
                 "`Reverse` would sort ascending; store `!number`, or iterate with `rev`",
             ));
         }
+        if self.depth > DEPTH_MAX {
+            return Err(Error::custom(TOO_DEEP));
+        }
+        self.depth += 1;
         part.serialize(&mut *self)?;
+        self.depth -= 1;
 
         let is_text = std::mem::take(&mut self.is_text);
         if self.checks_order && !keeps_order(part, is_text) {
@@ -91,6 +111,7 @@ impl Encoder {
     }
 
     fn finish(&mut self) -> Result {
+        self.check_room(1)?;
         self.is_at_element = false;
         self.out.push(END);
         Ok(())
@@ -159,6 +180,7 @@ impl ser::Serializer for &mut Encoder {
     }
 
     fn serialize_bytes(self, bytes: &[u8]) -> Result {
+        self.check_room(bytes.len())?;
         for &byte in bytes {
             if byte <= ESCAPE {
                 self.out.push(ESCAPE);
@@ -190,7 +212,10 @@ impl ser::Serializer for &mut Encoder {
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result {
-        self.part(value)
+        self.depth -= 1;
+        let result = self.part(value);
+        self.depth += 1;
+        result
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(

@@ -7,6 +7,7 @@
 //! | `order` | tells whether a part of a key sorts like its type |
 //! | `value` | encodes a value, and checks that it can be read back |
 //! | `tracer`, `probe` | observe the encoding and the decoding of a value for that check |
+//! | `limits` | the limits of size and depth |
 //! | `fields` | finds the stored fields that a type does not know |
 //! | `shapes` | finds the shape of a type |
 //! | `packing` | stores sequences of `u8` compactly |
@@ -16,6 +17,7 @@
 mod fields;
 pub(crate) mod key_decoder;
 mod key_encoder;
+mod limits;
 mod order;
 mod packing;
 mod probe;

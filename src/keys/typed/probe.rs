@@ -90,9 +90,12 @@ macro_rules! scalars {
 }
 
 macro_rules! compounds {
-    ($($method:ident($source:ident))*) => {$(
+    ($($method:ident($source:ident) $(counted in $nesting:ident)?,)*) => {$(
         fn $method<S: $source<'de>>(self, source: S) -> Result<V::Value, S::Error> {
-            self.0.$method(Probe(source, self.1))
+            $(self.1.$nesting.enter()?;)?
+            let value = self.0.$method(Probe(source, self.1));
+            $(self.1.$nesting.leave();)?
+            value
         }
     )*};
 }
@@ -114,7 +117,9 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Probe<'_, V> {
     }
 
     compounds! {
-        visit_some(Deserializer) visit_map(MapAccess) visit_enum(EnumAccess)
+        visit_some(Deserializer) counted in options,
+        visit_enum(EnumAccess) counted in variants,
+        visit_map(MapAccess),
     }
 
     fn visit_newtype_struct<S: Deserializer<'de>>(self, source: S) -> Result<V::Value, S::Error> {

@@ -8,13 +8,15 @@
 //! request, the serializer replaces one part by a *decoy* of another type, with which `value` tests
 //! whether decoding depends on the data.
 //!
-//! It also [packs](super::packing) vectors and arrays of `u8`.
+//! It also [packs](super::packing) vectors and arrays of `u8`, and enforces the
+//! [limits](super::limits).
 
 use std::any::type_name;
 
 use serde::ser::{self, Error as _};
 use serde::{Serialize, Serializer};
 
+use super::limits::{DEPTH_MAX, TOO_DEEP};
 use super::packing::pack;
 use super::value::{Decoy, Findings, MISREAD};
 
@@ -37,12 +39,17 @@ pub(super) struct Place<'a> {
     /// Whether the part is directly inside a `Some`. MessagePack has no bytes for the `Some`, so a
     /// `None` or a unit here would be read back as the outer `None`.
     is_in_some: bool,
+    /// Whether the part is inside a sequence or map of unknown length, which `rmp_serde` encodes into
+    /// a buffer of its own.
+    is_buffered: bool,
+    /// The number of levels that enclose the part.
+    depth: u16,
     findings: &'a Findings,
 }
 
 impl<'a> Place<'a> {
     pub(super) fn root(path: u64, findings: &'a Findings) -> Self {
-        Self { path, is_in_some: false, findings }.visited()
+        Self { path, is_in_some: false, is_buffered: false, depth: 0, findings }.visited()
     }
 
     #[inline]
@@ -77,6 +84,29 @@ impl<'a> Place<'a> {
         }
     }
 
+    /// Returns the place inside a sequence or map that has `len` elements.
+    #[inline]
+    fn of_len(self, len: Option<usize>) -> Self {
+        Self { is_buffered: self.is_buffered || len.is_none(), ..self }
+    }
+
+    /// Undoes the level that a wrapper without an encoding of its own has added.
+    #[inline]
+    fn unwrapped(self) -> Self {
+        Self { depth: self.depth - 1, ..self }
+    }
+
+    /// Fails if a buffer would outgrow the value's limit. Each element of a sequence or map counts
+    /// as one byte, and each scalar as the bytes that it has at least beyond that.
+    #[inline]
+    fn buffer<E: ser::Error>(self, len: usize) -> Result<(), E> {
+        if self.is_buffered { self.buffer_always(len) } else { Ok(()) }
+    }
+
+    fn buffer_always<E: ser::Error>(self, len: usize) -> Result<(), E> {
+        if self.findings.buffered.take(len) { Ok(()) } else { Err(E::custom("it is too large")) }
+    }
+
     /// Reports the path to `findings`.
     #[inline]
     fn visited(self) -> Self {
@@ -91,13 +121,19 @@ pub(super) struct Traced<'a, T: ?Sized>(pub &'a T, pub Place<'a>);
 impl<T: Serialize + ?Sized> Serialize for Traced<'_, T> {
     #[inline]
     fn serialize<S: Serializer>(&self, inner: S) -> Result<S::Ok, S::Error> {
+        if self.1.depth > DEPTH_MAX {
+            return Err(S::Error::custom(TOO_DEEP));
+        }
         match self.1.findings.decoy_for(self.1.path) {
             None if name_of::<T>().starts_with("[u8; ") => {
                 // `postcard` encodes a `u8` as itself, and an array without its length.
                 let bytes = postcard::to_vec(self.0).map_err(S::Error::custom)?;
+                self.1.buffer(bytes.len())?;
                 pack(&bytes, inner)
             }
-            None => self.0.serialize(Tracer::new(inner, self.1)),
+            None => {
+                self.0.serialize(Tracer::new(inner, Place { depth: self.1.depth + 1, ..self.1 }))
+            }
             Some(Decoy::Bool) => inner.serialize_bool(true),
             Some(Decoy::Float) => inner.serialize_f64(0.5),
         }
@@ -151,10 +187,13 @@ impl<'a, S> Tracer<'a, S> {
 }
 
 macro_rules! scalars {
-    ($($method:ident: $type:ty),*) => {$(
+    ($($method:ident: $type:ty),* => |$value:ident| $extra_len:expr) => {$(
         #[inline]
-        fn $method(self, value: $type) -> Result<S::Ok, S::Error> {
-            self.inner.$method(value)
+        fn $method(self, $value: $type) -> Result<S::Ok, S::Error> {
+            if self.place.is_buffered {
+                self.place.buffer_always($extra_len)?;
+            }
+            self.inner.$method($value)
         }
     )*};
 }
@@ -174,16 +213,22 @@ type Name = &'static str;
 impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
     type Ok = S::Ok;
     type Error = S::Error;
+    type SerializeSeq = Tracer<'a, S::SerializeSeq>;
     type SerializeMap = Tracer<'a, S::SerializeMap>;
 
-    scalars!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64);
-    scalars!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64);
-    scalars!(serialize_u128: u128, serialize_i128: i128, serialize_f32: f32, serialize_f64: f64);
-    scalars!(serialize_bool: bool, serialize_char: char, serialize_str: &str);
-    scalars!(serialize_bytes: &[u8], serialize_unit_struct: Name);
+    scalars! {
+        serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64,
+        serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64
+        => |number| number.abs_diff(0).checked_ilog2().map_or(0, |bits| bits as usize / 8)
+    }
+    scalars! {
+        serialize_u128: u128, serialize_i128: i128, serialize_f32: f32, serialize_f64: f64
+        => |number| size_of_val(&number)
+    }
+    scalars!(serialize_str: &str, serialize_bytes: &[u8] => |bytes| bytes.len());
+    scalars!(serialize_bool: bool, serialize_char: char, serialize_unit_struct: Name => |value| 0);
 
     compounds! {
-        serialize_seq(len: Option<usize>) -> SerializeSeq;
         serialize_tuple(len: usize) -> SerializeTuple;
         serialize_tuple_struct(name: Name, len: usize) -> SerializeTupleStruct;
         serialize_struct(name: Name, len: usize) -> SerializeStruct;
@@ -193,13 +238,17 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
             in variant -> SerializeStructVariant;
     }
 
+    fn serialize_seq(self, len: Option<usize>) -> Result<Self::SerializeSeq, S::Error> {
+        Ok(Tracer::new(self.inner.serialize_seq(len)?, self.place.of_len(len)))
+    }
+
     fn serialize_map(self, len: Option<usize>) -> Result<Self::SerializeMap, S::Error> {
         // A struct with a flattened field is a map of unknown length. The names of its fields
         // arrive as map keys, which the paths do not cover, so the value must always be read back.
         if len.is_none() {
             self.place.findings.note_dependence_on_data();
         }
-        Ok(Tracer::new(self.inner.serialize_map(len)?, self.place))
+        Ok(Tracer::new(self.inner.serialize_map(len)?, self.place.of_len(len)))
     }
 
     fn serialize_none(self) -> Result<S::Ok, S::Error> {
@@ -218,7 +267,9 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<S::Ok, S::Error> {
-        let place = Place { is_in_some: true, ..self.place.step(SOME).visited() };
+        // A chain of nothing but `Some` must reach the limit too.
+        let place = if self.place.is_in_some { self.place } else { self.place.unwrapped() };
+        let place = Place { is_in_some: true, ..place.step(SOME).visited() };
         self.inner.serialize_some(&Traced(value, place))
     }
 
@@ -242,7 +293,7 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
         if name == rmp_serde::MSGPACK_EXT_STRUCT_NAME {
             self.place.findings.note_dependence_on_data();
         }
-        self.inner.serialize_newtype_struct(name, &Traced(value, self.place))
+        self.inner.serialize_newtype_struct(name, &Traced(value, self.place.unwrapped()))
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -261,7 +312,8 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
         let elements = elements.into_iter();
         let (least, most) = elements.size_hint();
 
-        let place = self.place.step(0);
+        let len = most.filter(|most| *most == least);
+        let place = self.place.step(0).of_len(len);
         let mut elements = elements.peekable();
         if elements.peek().is_some() {
             place.visited();
@@ -269,12 +321,19 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
 
         // An empty sequence is shorter as an array.
         if name_of::<I::Item>() == "u8" && elements.peek().is_some() {
-            let bytes: Vec<u8> = elements.map(|element| to_byte(&element)).collect();
+            let bytes = elements.map(|element| to_byte(&element));
+            let bytes: Vec<u8> = match len {
+                Some(len) => place.buffer_always(len).map(|()| bytes.collect())?,
+                None => {
+                    bytes.map(|byte| place.buffer(1).map(|()| byte)).collect::<Result<_, _>>()?
+                }
+            };
             return pack(&bytes, self.inner);
         }
 
-        let mut inner = self.inner.serialize_seq(most.filter(|most| *most == least))?;
+        let mut inner = self.inner.serialize_seq(len)?;
         for element in elements {
+            place.buffer(1)?;
             ser::SerializeSeq::serialize_element(&mut inner, &Traced(&element, place))?;
         }
         ser::SerializeSeq::end(inner)
@@ -294,6 +353,7 @@ macro_rules! unnamed_parts {
             #[inline]
             fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), S::Error> {
                 let place = self.$next();
+                place.buffer(1)?;
                 self.inner.$method(&Traced(value, place))
             }
 
@@ -322,6 +382,7 @@ macro_rules! named_parts {
             where
                 T: Serialize + ?Sized,
             {
+                self.place.buffer(1 + name.len())?;
                 self.inner.serialize_field(name, &Traced(value, self.place.named(name)))?;
                 self.place = self.place.after(value);
                 Ok(())
@@ -347,6 +408,7 @@ impl<S: ser::SerializeMap> ser::SerializeMap for Tracer<'_, S> {
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), S::Error> {
         let place = self.next_element();
+        place.buffer(2)?;
         self.inner.serialize_key(&Traced(key, place))
     }
 

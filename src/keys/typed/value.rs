@@ -32,10 +32,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fields::unknown_field;
+use super::limits::{Nesting, Output, Room};
 use super::probe::Probe;
 use super::tracer::{Place, Traced, extend};
 use super::unstorable;
-use crate::Result;
+use crate::{Result, VALUE_LEN_MAX};
 
 /// The hashes of the paths that this process has read back. A path that is pushed out of its bucket
 /// is read back again.
@@ -77,9 +78,18 @@ pub(super) struct Findings {
     decoy: Cell<Option<Decoy>>,
     /// The path of the part that the decoy has replaced.
     replaced: Cell<Option<u64>>,
+    /// The room for what `rmp_serde` buffers itself, which `Output` sees only afterwards.
+    pub(super) buffered: Room,
+    /// The levels of decoding that `rmp_serde` does not count.
+    pub(super) variants: Nesting,
+    pub(super) options: Nesting,
 }
 
 impl Findings {
+    fn for_encoding(len_max: usize) -> Self {
+        Self { buffered: Room::new(len_max), ..Self::default() }
+    }
+
     #[inline]
     pub(super) fn visit(&self, path: u64) {
         if !is_proven(path) {
@@ -170,7 +180,7 @@ pub(crate) fn decode_with_loss<V: Serialize + DeserializeOwned>(
 
 fn find_loss<V: Serialize + DeserializeOwned>(stored: &[u8], value: &V) -> Option<String> {
     // A value that cannot be encoded cannot be put either.
-    let encode = |value: &V| trace(value, 0, &Findings::default()).ok();
+    let encode = |value: &V| trace_plainly(value).ok();
     let kept = encode(value).filter(|kept| !has_same_bytes(stored, kept))?;
 
     unknown_field(stored, &kept, |bytes| encode(&decode(bytes).ok()?))
@@ -184,6 +194,14 @@ fn probe<V: DeserializeOwned>(bytes: &[u8], findings: &Findings) -> Result<V, De
 pub(super) fn encode<V: Serialize + DeserializeOwned + 'static>(
     value: &(impl Serialize + ?Sized),
 ) -> Result<Vec<u8>> {
+    encode_within::<V>(value, VALUE_LEN_MAX)?.ok_or_else(too_large)
+}
+
+/// Like [`encode`], but returns `None` as soon as the encoding exceeds `len_max` bytes.
+pub(crate) fn encode_within<V: Serialize + DeserializeOwned + 'static>(
+    value: &(impl Serialize + ?Sized),
+    len_max: usize,
+) -> Result<Option<Vec<u8>>> {
     // Once a type is known to have an opaque part, its paths also include the tags of enums. They
     // then start from another root, so that the paths cached before do not count.
     let plain_root = BuildHasherDefault::<DefaultHasher>::default().hash_one(TypeId::of::<V>());
@@ -191,10 +209,10 @@ pub(super) fn encode<V: Serialize + DeserializeOwned + 'static>(
     let expects_tags = is_proven(opaque);
     let root = if expects_tags { extend(opaque, 0) } else { plain_root };
 
-    let findings = Findings { expects_tags, ..Findings::default() };
-    let bytes = trace(value, root, &findings)?;
+    let findings = Findings { expects_tags, ..Findings::for_encoding(len_max) };
+    let Some(bytes) = trace(value, root, &findings, len_max)? else { return Ok(None) };
     if !findings.depends_on_data.get() && findings.new_paths.borrow().is_empty() {
-        return Ok(bytes);
+        return Ok(Some(bytes));
     }
 
     read_back::<V>(value, &bytes, &findings)?;
@@ -206,24 +224,45 @@ pub(super) fn encode<V: Serialize + DeserializeOwned + 'static>(
             remember(paths);
         }
     }
-    Ok(bytes)
+    Ok(Some(bytes))
 }
 
+/// Returns `None` if the encoding exceeds `len_max` bytes.
 #[inline]
-fn trace(value: &(impl Serialize + ?Sized), root: u64, findings: &Findings) -> Result<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(CAPACITY);
+fn trace(
+    value: &(impl Serialize + ?Sized),
+    root: u64,
+    findings: &Findings,
+    len_max: usize,
+) -> Result<Option<Vec<u8>>> {
+    let mut output = Output { bytes: Vec::with_capacity(CAPACITY), room: Room::new(len_max) };
     let traced = Traced(value, Place::root(root, findings));
-    rmp_serde::encode::write_named(&mut bytes, &traced).map_err(unstorable)?;
-    Ok(bytes)
+    let written = rmp_serde::encode::write_named(&mut output, &traced);
+    if output.room.is_exceeded() || findings.buffered.is_exceeded() {
+        return Ok(None);
+    }
+    written.map_err(unstorable)?;
+    Ok(Some(output.bytes))
+}
+
+fn trace_plainly(value: &impl Serialize) -> Result<Vec<u8>> {
+    trace(value, 0, &Findings::for_encoding(VALUE_LEN_MAX), VALUE_LEN_MAX)?.ok_or_else(too_large)
+}
+
+fn too_large() -> crate::Error {
+    unstorable(format_args!("its encoding exceeds the limit of {VALUE_LEN_MAX} bytes"))
 }
 
 /// Tests the first part that is not known to be strict with decoys, and caches the result. Returns
 /// true if all parts were already known to be strict.
 fn test_next_part<V: DeserializeOwned>(value: &(impl Serialize + ?Sized), root: u64) -> bool {
     for decoy in [Decoy::Bool, Decoy::Float] {
-        let findings =
-            Findings { expects_tags: true, decoy: Some(decoy).into(), ..Findings::default() };
-        let Ok(bytes) = trace(value, root, &findings) else { break };
+        let findings = Findings {
+            expects_tags: true,
+            decoy: Some(decoy).into(),
+            ..Findings::for_encoding(VALUE_LEN_MAX)
+        };
+        let Ok(Some(bytes)) = trace(value, root, &findings, VALUE_LEN_MAX) else { break };
         let Some(path) = findings.replaced.get() else { return true };
         if is_proven(extend(path, LENIENT)) {
             break;
@@ -251,7 +290,7 @@ fn read_back<V: Serialize + DeserializeOwned>(
     findings: &Findings,
 ) -> Result<()> {
     let read: V = probe(bytes, findings).map_err(unstorable)?;
-    let again = trace(&read, 0, &Findings::default())?;
+    let again = trace_plainly(&read)?;
 
     // `postcard` cannot encode a flattened struct, for which the first comparison must do.
     let before = postcard::to_vec(value).unwrap_or_default();
