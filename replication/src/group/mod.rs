@@ -74,7 +74,7 @@ pub use proposals::reply_cache::{CACHED_REPLY_LEN_MAX, ReplyCache, RequestState}
 pub use proposals::sessions::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use proposals::{Completion, CompletionSink, Proposal, ReplyBuffer, Tag, Waiter};
 pub use throttle::LagControl;
-pub use time::{GroupTime, Now, TimeUncertainty};
+pub use time::{GroupTime, Now, TimeUncertainty, TimeUnknown};
 pub use waiting::{Deadline, Delay, DelayReport};
 
 pub use crate::Refusal;

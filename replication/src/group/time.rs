@@ -89,6 +89,27 @@ pub struct TimeUncertainty {
     pub behind_ms: u64,
 }
 
+impl TimeUncertainty {
+    /// Returns by how much to extend a new time to live. The key would otherwise expire early once
+    /// a majority of the clocks agrees.
+    ///
+    /// # Errors
+    ///
+    /// If that would more than double it.
+    pub fn lengthening_ms(self, ttl_ms: u64) -> Result<u64, TimeUnknown> {
+        if self.behind_ms <= ttl_ms { Ok(self.behind_ms) } else { Err(TimeUnknown(self.behind_ms)) }
+    }
+}
+
+/// The reason why a time to live cannot be set: the clocks differ by this many milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "no majority of the nodes agrees on the time, and their clocks differ by {} s, which is more \
+     than the time to live; correct the wrong clock, or start the missing node",
+    .0 / 1000
+)]
+pub struct TimeUnknown(u64);
+
 /// The group's time on this node, which any thread can read.
 #[derive(Debug)]
 pub struct GroupTime {

@@ -178,16 +178,13 @@ impl ReplicatedLog {
     /// Extends `ttl` by the span for which the group's time may be behind. The key would otherwise
     /// expire early once a majority of the clocks agrees. It at most doubles.
     pub(crate) fn time_to_live(&self, ttl: Duration) -> Result<Duration> {
-        let behind = Duration::from_millis(self.host().time_uncertainty().behind_ms);
-        match ttl {
-            Duration::ZERO => Ok(ttl),
-            _ if behind <= ttl => Ok(ttl.saturating_add(behind)),
-            _ => Err(Error::Unavailable(format!(
-                "no majority of the nodes agrees on the time, and their clocks differ by {} s, \
-                 which is more than the time to live; correct the wrong clock, or start the \
-                 missing node",
-                behind.as_secs()
-            ))),
+        if ttl.is_zero() {
+            return Ok(ttl);
+        }
+        let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
+        match self.host().time_uncertainty().lengthening_ms(ttl_ms) {
+            Ok(behind_ms) => Ok(ttl.saturating_add(Duration::from_millis(behind_ms))),
+            Err(unknown) => Err(Error::Unavailable(unknown.to_string())),
         }
     }
 

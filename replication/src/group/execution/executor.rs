@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use strandline_engine::{Engine, Result, View};
 
-use crate::group::{ExecutorHealth, NodeId, ReplyBuffer};
+use crate::group::{ExecutorHealth, NodeId, ReplyBuffer, TimeUncertainty};
 
 /// Receives the broadcasts of a group on one of its replicas. It must not block.
 pub type Listener = Box<dyn Fn(&[u8]) + Send + Sync>;
@@ -41,6 +41,9 @@ pub trait Executor: Send {
     /// Called before each round to say whether the executor must refuse requests that add data.
     /// Otherwise the log would refuse the whole round, including deletions that free space.
     fn set_disk_full(&mut self, _is_full: bool) {}
+
+    /// Called before each round to say how wrong the times of its requests may be.
+    fn set_time_uncertainty(&mut self, _uncertainty: TimeUncertainty) {}
 
     /// Called before each round with its term, and with the serial number of the last round that is
     /// known to be in the committed state.

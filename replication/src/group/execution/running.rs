@@ -39,6 +39,7 @@ impl Running<'_> {
         // counts as an entry that adds data. If the disk is full, the check also starts to free
         // space.
         self.executor.set_disk_full(self.db.check_space(&[[]]).is_err() || is_quorum_full);
+        self.executor.set_time_uncertainty(self.execution.time.uncertainty());
         let began_ms = self.execution.time.stamp_ms(began);
         let view = self.executor.begin_round(self.db, self.round.serial, began_ms);
         let view = view.inspect_err(|_| self.fail_next())?;

@@ -37,7 +37,7 @@ use std::time::Duration;
 use strandline_disk::canary;
 use strandline_engine::{Engine, Entry, EntryHeader, EntryKind, Error, Index, Miss, Read, View};
 use strandline_replication::group::{
-    Executor, Listener, NodeId, Progress, ReplyBuffer, Work, mark_round_as_reading,
+    Executor, Listener, NodeId, Progress, ReplyBuffer, TimeUncertainty, Work, mark_round_as_reading,
 };
 
 use blocked::{Blocked, Waiter};
@@ -293,6 +293,7 @@ struct Draft {
     /// The number of those that have only published messages which need no entry.
     publications: u64,
     is_disk_full: bool,
+    uncertainty: TimeUncertainty,
     /// The envelope of the request that is being executed, or the default between requests.
     envelope: Envelope,
     /// Whether that request [can be repeated](Request::can_be_repeated).
@@ -319,6 +320,7 @@ impl Draft {
             changes: 0,
             publications: 0,
             is_disk_full,
+            uncertainty: TimeUncertainty::default(),
             envelope: Envelope::default(),
             is_repeatable: false,
             budget: Budget::default(),
@@ -351,6 +353,7 @@ impl Draft {
         apply.window = shared.window.as_ref().filter(|_| self.is_repeatable);
         apply.is_proxied = is_proxied;
         apply.is_disk_full = self.is_disk_full;
+        apply.uncertainty = self.uncertainty;
         apply.single_deletions = shared.limits.single_deletions;
 
         let mut expired = 0;
@@ -486,8 +489,9 @@ impl RedisExecutor {
             ended.round >= installed.round && ended.restores == installed.restores
         };
         if !self.ended.as_ref().is_some_and(is_current) {
-            let Draft { shared, is_disk_full, .. } = &self.draft;
-            self.draft = Draft::new(shared.clone(), installed.clone(), *is_disk_full);
+            let Draft { shared, is_disk_full, uncertainty, .. } = &self.draft;
+            let fresh = Draft::new(shared.clone(), installed.clone(), *is_disk_full);
+            self.draft = Draft { uncertainty: *uncertainty, ..fresh };
             self.watches = Watches::default();
             self.blocked.touch_all();
             self.ended = Some(installed);
@@ -1212,6 +1216,10 @@ impl Executor for RedisExecutor {
 
     fn set_disk_full(&mut self, is_full: bool) {
         self.draft.is_disk_full = is_full;
+    }
+
+    fn set_time_uncertainty(&mut self, uncertainty: TimeUncertainty) {
+        self.draft.uncertainty = uncertainty;
     }
 
     fn begin_round(&mut self, db: &Engine, serial: u64, time_ms: u64) -> Result<View, Error> {

@@ -17,6 +17,7 @@ use strandline_engine::{
 };
 use strandline_replication::Request;
 use strandline_replication::group::ReplyCache;
+use strandline_replication::group::TimeUncertainty;
 
 use super::budget::{
     Budget, COMPARISON_WORK, ELEMENT_OVERHEAD, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX,
@@ -150,6 +151,8 @@ pub struct Apply<'a> {
     pub database: usize,
     /// The time of the request in Unix milliseconds.
     pub time_ms: u64,
+    /// How wrong that time may be, while no majority of the clocks agrees.
+    pub(crate) uncertainty: TimeUncertainty,
     /// Randomness for commands that sample.
     pub random: Random,
     /// The subscribers that `PUBLISH` counts in its reply.
@@ -253,6 +256,7 @@ impl<'a> Apply<'a> {
             effects,
             database: usize::from(header.database),
             time_ms: header.time_ms,
+            uncertainty: TimeUncertainty::default(),
             random: Random::new(header.seed),
             broker: None,
             window: None,
@@ -385,8 +389,10 @@ impl<'a> Apply<'a> {
         &mut self,
         delete_fields: impl Fn(&mut Self, &KeyState) -> Result<bool>,
     ) -> Result<u64> {
+        // A time that may be ahead of the majority's clocks only hides keys.
+        let is_certain = self.uncertainty.ahead_ms == 0;
         let mut count = 0;
-        for (database, name) in self.expired.take() {
+        for (database, name) in self.expired.take().into_iter().filter(|_| is_certain) {
             self.start_request();
             let key = self.find_in(database, &name)?;
             if key.is_expired {

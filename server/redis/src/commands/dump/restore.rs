@@ -3,6 +3,7 @@
 //! It never trusts a length in the payload, and it writes elements as it decodes them, so the
 //! budget of the log entry bounds its work and an error rolls everything back.
 
+use crate::commands::keys::expire::PX;
 use crate::commands::prelude::*;
 use crate::encoding::head::PAYLOAD_LEN_MAX;
 use crate::rdb::input::Input;
@@ -48,7 +49,7 @@ pub(super) fn restore(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'
         0 => None,
         time if is_absolute => Some(time.unsigned_abs()),
         ttl => {
-            let time = ttl.checked_add_unsigned(apply.time_ms);
+            let time = ttl.checked_add_unsigned(PX.start_ms(apply, ttl.unsigned_abs())?);
             Some(time.ok_or(CommandError::InvalidExpire("restore"))?.unsigned_abs())
         }
     };

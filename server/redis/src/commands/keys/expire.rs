@@ -1,7 +1,8 @@
 //! Commands that set, query and remove expiry times.
 //!
 //! A relative time counts from the time of the log entry. A time in the past deletes the key at
-//! once.
+//! once. While no majority of the clocks agrees, a relative time is extended by the span for which
+//! the entry's time may be behind, so that the key does not expire early after the correction.
 
 use crate::commands::prelude::*;
 
@@ -28,6 +29,18 @@ impl TimeForm {
         if self.is_relative { now_ms } else { 0 }
     }
 
+    /// Like [`base_ms`](Self::base_ms), for setting the time `ms`.
+    pub(crate) fn start_ms(self, apply: &Apply<'_>, ms: u64) -> Result<u64, CommandError> {
+        if !self.is_relative || ms == 0 {
+            return Ok(self.base_ms(apply.time_ms));
+        }
+        let behind_ms = apply.uncertainty.lengthening_ms(ms).map_err(|reason| {
+            // The whole request is undone, or a transaction would leave its key without a time.
+            CommandError::Aborted(format!("TRYAGAIN {reason}"))
+        })?;
+        Ok(apply.time_ms.saturating_add(behind_ms))
+    }
+
     /// Parses a time that must be positive. `name` is the command's name for error messages.
     pub(crate) fn parse(self, argument: &[u8], name: &'static str) -> Result<Expiry, CommandError> {
         let expiry = self.parse_any(argument, name)?;
@@ -52,8 +65,9 @@ pub(crate) struct Expiry {
 
 impl Expiry {
     /// Returns the Unix time in milliseconds. Times before 1970 yield 0.
-    pub(crate) fn at_ms(self, now_ms: u64) -> Result<u64, CommandError> {
-        let base_ms = i64::try_from(self.form.base_ms(now_ms)).unwrap_or(i64::MAX);
+    pub(crate) fn at_ms(self, apply: &Apply<'_>) -> Result<u64, CommandError> {
+        let base_ms = self.form.start_ms(apply, self.ms.try_into().unwrap_or(0))?;
+        let base_ms = i64::try_from(base_ms).unwrap_or(i64::MAX);
         let at_ms = base_ms.checked_add(self.ms).ok_or(CommandError::InvalidExpire(self.name))?;
         Ok(u64::try_from(at_ms).unwrap_or(0))
     }
@@ -101,7 +115,7 @@ pub(super) fn expire(
     name: &'static str,
 ) -> Result {
     let conditions = parse_conditions(args)?;
-    let expire_ms = form.parse_any(args.at(2), name)?.at_ms(apply.time_ms)?;
+    let expire_ms = form.parse_any(args.at(2), name)?.at_ms(apply)?;
     let key = apply.find(args.at(1))?;
     let is_allowed = key.live().is_some() && allows(conditions, key.expire_ms(), expire_ms);
     reply.integer(is_allowed.into());

@@ -105,7 +105,7 @@ pub(super) fn check_set(args: Args<'_>) -> Result<(), CommandError> {
 /// [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
 pub(super) fn set(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let options = SetOptions::parse(args.rest(3), "set")?;
-    let expire_ms = options.expiry.map(|expiry| expiry.at_ms(apply.time_ms)).transpose()?;
+    let expire_ms = options.expiry.map(|expiry| expiry.at_ms(apply)).transpose()?;
     let key = apply.find(args.at(1))?;
     let before = if options.get { ByteString::load(apply, key.live())? } else { None };
 
@@ -145,7 +145,7 @@ pub(super) fn check_msetex(args: Args<'_>) -> Result<(), CommandError> {
 /// `MSETEX numkeys key value [key value ...] [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
 pub(super) fn msetex(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (pairs, options) = parse_msetex(args)?;
-    let expire_ms = options.expiry.map(|time| time.at_ms(apply.time_ms)).transpose()?;
+    let expire_ms = options.expiry.map(|time| time.at_ms(apply)).transpose()?;
     if options.condition.is_some() {
         for name in pairs.from(0).step_by(2) {
             if !options.is_met(apply, &apply.find(name)?)? {
@@ -189,7 +189,7 @@ pub(super) fn setex(
     form: TimeForm,
     name: &'static str,
 ) -> Result {
-    let expire_ms = form.parse(args.at(2), name)?.at_ms(apply.time_ms)?;
+    let expire_ms = form.parse(args.at(2), name)?.at_ms(apply)?;
     let key = apply.find(args.at(1))?;
     replace(apply, &key, args.at(3), Some(expire_ms))?;
     reply.ok();
@@ -229,7 +229,7 @@ pub(super) fn getex(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>
         return Ok(());
     };
     if let Some((form, time)) = new_expiry {
-        let expire_ms = form.parse(time, "getex")?.at_ms(apply.time_ms)?;
+        let expire_ms = form.parse(time, "getex")?.at_ms(apply)?;
         set_expiry(apply, &key, Some(expire_ms))?;
     } else if args.is(2, "persist") && key.expire_ms().is_some() {
         set_expiry(apply, &key, None)?;

@@ -21,10 +21,16 @@ const FIELDS_TWICE: CommandError =
 const FIELDS_MISSING: CommandError = CommandError::other("ERR missing FIELDS argument");
 
 /// Returns the Unix time in milliseconds. `name` is the command's name for error messages.
-fn parse_time(form: TimeForm, argument: &[u8], now_ms: u64, name: &'static str) -> Result<u64> {
+fn parse_time(
+    form: TimeForm,
+    argument: &[u8],
+    apply: &Apply<'_>,
+    name: &'static str,
+) -> Result<u64> {
     let time = u64::try_from(numbers::integer(argument)?)
         .map_err(|_| CommandError::other("ERR invalid expire time, must be >= 0"))?;
-    let time_ms = time.saturating_mul(form.unit_ms).saturating_add(form.base_ms(now_ms));
+    let ms = time.saturating_mul(form.unit_ms);
+    let time_ms = ms.saturating_add(form.start_ms(apply, ms)?);
     refuse_if(time_ms > FIELD_EXPIRE_MS_MAX, CommandError::InvalidExpire(name))?;
     Ok(time_ms)
 }
@@ -149,7 +155,7 @@ pub(super) fn hexpire(
     name: &'static str,
 ) -> Result {
     let (key, mut hash) = open(apply, args)?;
-    let after = parse_time(form, args.at(2), apply.time_ms, name)?;
+    let after = parse_time(form, args.at(2), apply, name)?;
     let (conditions, fields) = parse_hexpire(args)?;
 
     let mut is_changed = false;
@@ -190,7 +196,7 @@ struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    fn parse(args: Args<'a>, now_ms: u64, is_set: bool) -> Result<Self> {
+    fn parse(args: Args<'a>, apply: &Apply<'_>, is_set: bool) -> Result<Self> {
         let (name, width, word, other) = if is_set {
             ("hsetex", 2, "KEEPTTL", NewExpiry::Keep)
         } else {
@@ -210,7 +216,7 @@ impl<'a> Options<'a> {
             } else if let Some(form) = form {
                 at += 1;
                 let time = args.get(at).ok_or(CommandError::other("ERR missing expire time"))?;
-                expiry = Some(NewExpiry::Set(parse_time(form, time, now_ms, name)?));
+                expiry = Some(NewExpiry::Set(parse_time(form, time, apply, name)?));
             } else if args.is(at, word) {
                 expiry = Some(other);
             } else if is_set && (args.is(at, "fnx") || args.is(at, "fxx")) {
@@ -238,7 +244,7 @@ impl<'a> Options<'a> {
 /// `HGETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST] FIELDS count field ...`
 pub(super) fn hgetex(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     let (key, mut hash) = open(apply, args)?;
-    let Options { expiry, items, .. } = Options::parse(args, apply.time_ms, false)?;
+    let Options { expiry, items, .. } = Options::parse(args, apply, false)?;
 
     let mut event = None;
     reply.array(items.len());
@@ -260,8 +266,7 @@ pub(super) fn hgetex(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_
 /// `HSETEX key [NX | XX] [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS count field
 /// value ...`
 pub(super) fn hsetex(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
-    let Options { expiry, fields_exist, key_exists, items } =
-        Options::parse(args, apply.time_ms, true)?;
+    let Options { expiry, fields_exist, key_exists, items } = Options::parse(args, apply, true)?;
     let (key, mut hash) = open(apply, args)?;
     let pairs = items.from(0).step_by(2).zip(items.from(1).step_by(2));
 
