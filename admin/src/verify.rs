@@ -486,7 +486,7 @@ mod tests {
         flip_bit(&state_dir(temp.path()), ".table", 100);
         let report = verify(&temp).unwrap();
         assert_eq!(report.other_corruptions.len(), 1, "{report:?}");
-        let advice = format!("`store-admin repair {}`", temp.path().display());
+        let advice = format!("`store-admin repair {}`", strandline_cli_common::quoted(temp.path()));
         assert!(report.text(&args(&temp)).contains(&advice), "it can be pasted");
         let json = report.json(temp.path());
         assert!(json["corruptions"][0]["file"].as_str().unwrap().ends_with(".table"), "{json}");

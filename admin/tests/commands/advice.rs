@@ -81,7 +81,7 @@ fn a_corrupt_table_is_restored_with_everything_else() {
     db.close().unwrap();
     corrupt_table(dir.path());
     let (code, output) = run("verify", dir.path());
-    let pasted = format!("`store-admin repair {}`", dir.path().display());
+    let pasted = format!("`store-admin repair {}`", strandline_cli_common::quoted(dir.path()));
     assert!(code == 1 && output.contains(&pasted), "{output}");
     let (code, output) = run("repair", dir.path());
     let advice = "nothing was changed: restore the whole directory from one backup, never single files; if there is none, make a copy";

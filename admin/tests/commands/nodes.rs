@@ -16,8 +16,9 @@ use crate::{Files, assert_exit, contents, run};
 /// The closed node of a cluster of one, with its files after its first run and after its last.
 struct Alone {
     dir: TempDir,
+    port: u16,
     /// Marks the node's port as reserved, in the same way as the server's tests.
-    reservation: UdpSocket,
+    _reservation: Option<UdpSocket>,
     old: Files,
     current: Files,
 }
@@ -25,13 +26,20 @@ struct Alone {
 impl Alone {
     fn new() -> Alone {
         let ports = (0..20_000).map(|step| 10_000 + (std::process::id() + step) % 20_000);
-        let reservation =
-            ports.filter_map(|port| UdpSocket::bind(format!("127.0.0.2:{port}")).ok()).find(
-                |held| TcpListener::bind(("127.0.0.1", held.local_addr().unwrap().port())).is_ok(),
-            );
+        let mut free = ports.filter_map(|port| {
+            let port = u16::try_from(port).unwrap();
+            let mark = match UdpSocket::bind(("127.0.0.2", port)) {
+                // macOS has only one loopback address, so its ports are used without a mark.
+                Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => None,
+                mark => Some(mark.ok()?),
+            };
+            TcpListener::bind(("127.0.0.1", port)).is_ok().then_some((port, mark))
+        });
+        let (port, reservation) = free.next().unwrap();
         let mut alone = Alone {
             dir: TempDir::new().unwrap(),
-            reservation: reservation.unwrap(),
+            port,
+            _reservation: reservation,
             old: Files::new(),
             current: Files::new(),
         };
@@ -43,7 +51,7 @@ impl Alone {
     }
 
     fn open(&self) -> Result<Node> {
-        let address = format!("127.0.0.1:{}", self.reservation.local_addr().unwrap().port());
+        let address = format!("127.0.0.1:{}", self.port);
         Node::open(&self.dir, NodeOptions::new(&address, &address).init(true))
     }
 

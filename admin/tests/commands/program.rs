@@ -98,7 +98,9 @@ fn a_store_without_write_permission_can_be_checked() {
 
 #[test]
 fn the_directory_of_a_server_is_left_to_the_server() {
-    let advice = |dir: &TempDir| format!("`strandline verify {}`", dir.path().display());
+    let advice = |dir: &TempDir| {
+        format!("`strandline verify {}`", strandline_cli_common::quoted(dir.path()))
+    };
     for name in ["groups/1/replication-state", "membership.json"] {
         let dir = store();
         let path = dir.path().join(name);

@@ -31,7 +31,10 @@ const CHILD_DIRECTORY: &str = "STRANDLINE_TEST_CHILD_DIRECTORY";
 /// Returns the temporary directory and, in exhaustive mode, also an in-memory file system.
 fn test_directories() -> impl Iterator<Item = PathBuf> {
     let all = [std::env::temp_dir(), PathBuf::from("/dev/shm")];
-    all.into_iter().take(extent(1, 2)).filter(|dir| dir.is_dir())
+    // Errors name the real path. On macOS the temporary directory is behind a symbolic link, and on
+    // Windows it can have a short name.
+    let real = |dir: PathBuf| strandline_disk::platform::canonicalize(&dir).ok();
+    all.into_iter().take(extent(1, 2)).filter_map(real)
 }
 
 /// Calls `test` with an empty directory for every sync method that works, including the one that
