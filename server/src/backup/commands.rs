@@ -45,6 +45,9 @@ pub(crate) fn backup(backups: &Arc<Backups>, args: Args<'_>, reply: &mut Reply<'
         (b"create", 2 | 3) => {
             let url = args.get(2).map(|url| String::from_utf8(url.to_vec())).transpose();
             let url = url.map_err(|_| CommandError::other("ERR the URL is not valid UTF-8"))?;
+            if url.is_none() && backup::configured_url(backups).is_none() {
+                return Err(CommandError::other("NOTARGET set backup-to, or name a target").into());
+            }
             reply.integer(start(backups, url)?.cast_signed());
         }
         (b"status", 3) => {

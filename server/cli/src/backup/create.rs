@@ -66,11 +66,9 @@ fn take(
 ) -> Result<Vec<Summary>> {
     let mut connection = access.connect(address)?;
     let mut ask = |arguments: &[&[u8]]| match connection.ask(arguments) {
-        Ok(Reply::Error(text)) if text.contains("no backup target is configured") => {
-            Err(Error::Usage {
-                reason: "the server has no backup-to; name a target with --to".into(),
-            })
-        }
+        Ok(Reply::Error(text)) if text.starts_with("NOTARGET ") => Err(Error::Usage {
+            reason: "the server has no backup-to; name a target with --to".into(),
+        }),
         Ok(Reply::Error(text)) => Err(Error::Refused { reason: text.replacen("ERR ", "", 1) }),
         reply => reply.map_err(|source| Error::Connection { address: address.into(), source }),
     };

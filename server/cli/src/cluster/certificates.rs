@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use strandline_cli_common::error::{Error, Result};
-use strandline_cli_common::outln;
+use strandline_cli_common::{outln, quoted};
 
 /// The default name. A certificate with another name may be meant for a client.
 const NODE: &str = "node";
@@ -53,9 +53,12 @@ pub(super) fn make(args: &CertificatesArgs) -> Result<bool> {
     let dir = args.dir.display();
     let name = &args.name;
     if name == NODE {
+        let [certificate, key, authority] =
+            [&format!("{name}.pem"), &format!("{name}.key"), "authority.pem"]
+                .map(|file| quoted(args.dir.join(file)));
         outln!(
-            "start the nodes with: --cluster-tls-cert {dir}/{name}.pem --cluster-tls-key \
-             {dir}/{name}.key --cluster-tls-ca {dir}/authority.pem"
+            "start the nodes with: --cluster-tls-cert {certificate} --cluster-tls-key {key} \
+             --cluster-tls-ca {authority}"
         );
         outln!("keep {dir}/authority.key secret: anyone who has it can impersonate any node");
         return Ok(true);

@@ -18,10 +18,6 @@ use super::query::unexpected;
 const RESUME_MAX: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Parts of the refusals whose cause is the command itself: it was sent to a standalone server, or
-/// `--lost` names the wrong nodes.
-const USAGE_ERRORS: [&str; 2] = ["is standalone", "were confirmed as lost"];
-
 /// Rebuild a cluster that has lost a majority for good. Acknowledged writes can be lost.
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
@@ -81,11 +77,11 @@ fn ask(target: &Target, words: &[String]) -> Result<Plan> {
     let reply = target.ask(&Vec::from_iter(request))?;
     let plan = match &reply {
         Reply::Bulk(json) => serde_json::from_slice(json).ok(),
-        Reply::Error(text) if USAGE_ERRORS.iter().any(|part| text.contains(part)) => {
+        Reply::Error(text) if text.starts_with("ERR ") => {
             return Err(unexpected("MEMBER RECOVER", reply));
         }
         Reply::Error(text) => {
-            return Err(Error::Refused { reason: text.trim_start_matches("ERR ").to_owned() });
+            return Err(Error::Refused { reason: text.trim_start_matches("REFUSED ").to_owned() });
         }
         _ => None,
     };

@@ -76,7 +76,8 @@ impl Digest {
     /// Interprets the reply of `server` to `DUMP key`. Returns `None` if the key does not exist.
     fn of(server: &mut Destination, key: &[u8], reply: &Reply) -> Result<Option<Digest>> {
         match reply {
-            Reply::Error(text) if text.contains("over the limit") => Self::of_pieces(server, key),
+            // The value is too large for one reply. Any other cause shows when its pieces are read.
+            Reply::Error(text) if text.starts_with("ERR ") => Self::of_pieces(server, key),
             reply => digest_of(reply),
         }
     }

@@ -182,8 +182,13 @@ impl Destination {
 
     /// Whether the server is older than Redis 7.0, which added `PEXPIRETIME`.
     pub(super) fn is_old(&mut self) -> bool {
-        let probe = self.check_allowed(&["PEXPIRETIME k"], "");
-        probe.is_err_and(|error| error.to_string().contains("unknown"))
+        matches!(self.probe("PEXPIRETIME k"), Ok(Reply::Error(text)) if text.contains("unknown"))
+    }
+
+    fn probe(&mut self, probe: &str) -> Result<Reply> {
+        let words: Vec<&[u8]> = probe.split(' ').map(str::as_bytes).collect();
+        let address = self.address();
+        self.router.with_connection(&address, self.database, |connection| connection.ask(&words))
     }
 
     pub(super) fn has_field_expiry(&self) -> bool {
@@ -256,11 +261,7 @@ impl Destination {
     pub(super) fn check_allowed(&mut self, probes: &[&str], advice: &str) -> Result<()> {
         let address = self.address();
         for probe in probes {
-            let words: Vec<&[u8]> = probe.split(' ').map(str::as_bytes).collect();
-            let reply = self
-                .router
-                .with_connection(&address, self.database, |connection| connection.ask(&words))?;
-            if let Reply::Error(text) = reply
+            if let Reply::Error(text) = self.probe(probe)?
                 && (text.contains("to run") || text.contains("unknown"))
             {
                 return Err(refused(format!(

@@ -513,7 +513,7 @@ mod tests {
     #[test]
     fn a_file_gives_the_password_that_a_url_lacks() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
-        file.write_all(b"p@ss\n").unwrap();
+        file.write_all("\u{feff}p@ss\r\n".as_bytes()).unwrap();
         let parse = |text| Endpoint::parse(text, &Certificates::default(), Some(file.path()));
 
         for (url, user) in [("redis://db", None), ("redis://u@db", Some(b"u".to_vec()))] {

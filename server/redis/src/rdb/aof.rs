@@ -4,7 +4,7 @@
 //! RDB file, a sequence of commands in RESP, or the first followed by the second. Lines that start
 //! with `#` may stand between commands.
 
-use crate::resp::{Limits, Parsed, Parser, parse_unsigned};
+use crate::resp::{parse_unsigned, split_words};
 
 /// A longer line cannot be the length of an array or a string.
 const HEADER_LEN_MAX: usize = 32;
@@ -41,15 +41,13 @@ pub fn manifest(text: &[u8]) -> Result<Vec<Vec<u8>>, AofError> {
         }
 
         // The words are quoted like those of an inline request.
-        let line = [line, b"\n"].concat();
-        let mut parser = Parser::new();
         let invalid = || AofError::Manifest(number);
-        let Ok(Parsed::Request(_)) = parser.parse(&line, &Limits::AFTER_AUTH) else {
-            return Err(invalid());
+        let words = split_words(line).ok_or_else(invalid)?;
+        let value = |name: &str| {
+            let mut pairs = words.as_chunks().0.iter();
+            let [_, value] = pairs.find(|[word, _]| word.eq_ignore_ascii_case(name.as_bytes()))?;
+            Some(&value[..])
         };
-        let words = parser.args(&line);
-        let value =
-            |name| words.get((0..words.len()).step_by(2).find(|at| words.is(*at, name))? + 1);
 
         let name = value("file").filter(|name| !name.contains(&b'/')).ok_or_else(invalid)?.to_vec();
         let sequence = value("seq").and_then(parse_unsigned).ok_or_else(invalid)?;

@@ -4,12 +4,14 @@
 //! MEMBER RECOVER                    what a recovery would do, as JSON
 //! MEMBER RECOVER CONFIRM [ID ...]   does it, if exactly these nodes do not answer
 //! ```
+//!
+//! An error has the code `ERR` if the request is wrong, and `REFUSED` if the cluster is not ready.
 
 use std::collections::BTreeSet;
 
 use serde_json::json;
 use strandline_node::cluster::{GroupRecovery, RecoveryPlan};
-use strandline_node::{Node, NodeId};
+use strandline_node::{Error, Node, NodeId};
 use strandline_redis::resp::Args;
 
 use super::id;
@@ -30,7 +32,10 @@ pub(super) fn recover(node: Node, lost: Option<BTreeSet<NodeId>>) -> Next {
             Some(lost) => node.recover(&lost).await,
             None => node.plan_recovery().await,
         };
-        plan.map(|plan| describe(&plan).to_string()).map_err(|error| format!("ERR {error}"))
+        plan.map(|plan| describe(&plan).to_string()).map_err(|error| match error {
+            Error::InvalidInput(_) => format!("ERR {error}"),
+            _ => format!("REFUSED {error}"),
+        })
     };
     Next::reply_later(json, |reply, json| reply.bulk(json.as_bytes()))
 }

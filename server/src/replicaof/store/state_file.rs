@@ -30,8 +30,6 @@ pub const STATE_FILE: &str = "replication-state";
 
 const MAGIC: [u8; 4] = *b"SLST";
 const VERSION: u16 = 3;
-/// The start of the description of a file in another format.
-const OTHER_VERSION: &str = "format version";
 /// The version without the fields `user` and `revision`.
 const VERSION_WITHOUT_USER: u16 = 1;
 /// The version without the field `revision`.
@@ -112,9 +110,17 @@ fn read_with_revision(disk: &dyn Disk, path: &Path) -> Result<(Content, Option<u
         return Ok((Content::default(), None));
     }
 
-    let decoded = decode(&bytes[..count]);
-    let (content, revision) = decoded.map_err(|(offset, reason)| refused(path, offset, &reason))?;
-    Ok((content, Some(revision)))
+    match decode(&bytes[..count]) {
+        Ok((content, revision)) => Ok((content, Some(revision))),
+        Err(Undecodable::Corrupt(offset, reason)) => Err(refused(path, offset, &reason)),
+        Err(Undecodable::Version(version)) => Err(Error::WrongDirectory {
+            reason: format!(
+                "{}: format version {version} is not supported; the newest is {VERSION}; use the \
+                 program that wrote it",
+                path.display()
+            ),
+        }),
+    }
 }
 
 /// Explains how to recover from a lost or corrupt state file.
@@ -128,12 +134,6 @@ pub fn remedy(path: &Path) -> String {
 }
 
 fn refused(path: &Path, offset: usize, reason: &str) -> Error {
-    // The checksum is right, so the file is not corrupt.
-    if reason.starts_with(OTHER_VERSION) {
-        let reason = format!("{}: {reason}; use the program that wrote it", path.display());
-        return Error::WrongDirectory { reason };
-    }
-
     // A user who inspects some other file must not be advised to overwrite it.
     let advice = if path.ends_with(group_dir(Path::new("")).join(STATE_FILE)) {
         remedy(path)
@@ -309,14 +309,26 @@ fn encode(content: &Content, revision: u64) -> Vec<u8> {
     bytes
 }
 
+/// The reason why a file cannot be decoded.
+#[derive(Debug)]
+enum Undecodable {
+    /// It has this fault at this offset.
+    Corrupt(usize, String),
+    /// Its checksum is right, but it has this format version.
+    Version(u16),
+}
+
 /// Decodes the content and the revision, or returns the offset and description of the problem.
-fn decode(bytes: &[u8]) -> Result<(Content, u64), (usize, String)> {
+fn decode(bytes: &[u8]) -> Result<(Content, u64), Undecodable> {
     let Some(header) = bytes.first_chunk::<HEADER_LEN>() else {
         let len = bytes.len();
-        return Err((len, format!("{len} bytes are too few for the header of {HEADER_LEN}")));
+        return Err(Undecodable::Corrupt(
+            len,
+            format!("{len} bytes are too few for the header of {HEADER_LEN}"),
+        ));
     };
     if header[0..4] != MAGIC {
-        return Err((0, "magic bytes are wrong".into()));
+        return Err(Undecodable::Corrupt(0, "magic bytes are wrong".into()));
     }
 
     let mut zeroed = bytes.to_vec();
@@ -326,18 +338,20 @@ fn decode(bytes: &[u8]) -> Result<(Content, u64), (usize, String)> {
     if u64::from(found) != expected {
         let reason =
             format!("the stored checksum is {expected:08x}, but the content has {found:08x}");
-        return Err((8, reason));
+        return Err(Undecodable::Corrupt(8, reason));
     }
 
     let version = u16::from_le_bytes([header[4], header[5]]);
     if !(VERSION_WITHOUT_USER..=VERSION).contains(&version) {
-        let reason = format!("{OTHER_VERSION} {version} is not supported; the newest is {VERSION}");
-        return Err((4, reason));
+        return Err(Undecodable::Version(version));
     }
     let flags = header[6];
     let is_reserved = header[7] == 0 && header[14..16] == [0, 0];
     if flags & !(FOLLOWS | UNUSED | HAS_FULL_SYNC | HANDS_OVER | HAD_REPLICA) != 0 || !is_reserved {
-        return Err((6, "an unknown flag, or a reserved byte that is not zero".into()));
+        return Err(Undecodable::Corrupt(
+            6,
+            "an unknown flag, or a reserved byte that is not zero".into(),
+        ));
     }
 
     let mut rest = Rest { bytes, at: HEADER_LEN };
@@ -350,7 +364,7 @@ fn decode(bytes: &[u8]) -> Result<(Content, u64), (usize, String)> {
 
     let count = usize::try_from(rest.number(4)?).unwrap_or(usize::MAX);
     if count > TIMELINES_MAX {
-        return Err((rest.at, format!("{count} timelines")));
+        return Err(Undecodable::Corrupt(rest.at, format!("{count} timelines")));
     }
     let mut list = Vec::with_capacity(count);
     for _ in 0..count {
@@ -358,10 +372,10 @@ fn decode(bytes: &[u8]) -> Result<(Content, u64), (usize, String)> {
         list.push(Timeline { id, first: Index(rest.number(8)?) });
     }
     if rest.at != bytes.len() {
-        return Err((rest.at, "trailing bytes".into()));
+        return Err(Undecodable::Corrupt(rest.at, "trailing bytes".into()));
     }
     let history = TimelineHistory::from_list(list)
-        .ok_or((rest.at, "timelines are out of order".to_owned()))?;
+        .ok_or(Undecodable::Corrupt(rest.at, "timelines are out of order".to_owned()))?;
 
     let port = u16::from_le_bytes([header[12], header[13]]);
     let node = u128::from_le_bytes(*header[16..].first_chunk().expect("the header has 32 bytes"));
@@ -385,24 +399,25 @@ struct Rest<'a> {
 }
 
 impl Rest<'_> {
-    fn take(&mut self, len: usize) -> Result<&[u8], (usize, String)> {
+    fn take(&mut self, len: usize) -> Result<&[u8], Undecodable> {
         let end = self.at.checked_add(len).filter(|end| *end <= self.bytes.len());
-        let end = end.ok_or((self.at, "the file is truncated".to_owned()))?;
+        let end = end.ok_or(Undecodable::Corrupt(self.at, "the file is truncated".to_owned()))?;
         Ok(&self.bytes[std::mem::replace(&mut self.at, end)..end])
     }
 
-    fn number(&mut self, len: usize) -> Result<u64, (usize, String)> {
+    fn number(&mut self, len: usize) -> Result<u64, Undecodable> {
         self.take(len).map(number)
     }
 
-    fn text(&mut self) -> Result<String, (usize, String)> {
+    fn text(&mut self) -> Result<String, Undecodable> {
         let len = usize::try_from(self.number(4)?).unwrap_or(usize::MAX);
         let at = self.at;
         if len > TEXT_LEN_MAX {
-            return Err((at, format!("a text of {len} bytes")));
+            return Err(Undecodable::Corrupt(at, format!("a text of {len} bytes")));
         }
         let bytes = self.take(len)?;
-        String::from_utf8(bytes.to_vec()).map_err(|_| (at, "a text that is not UTF-8".into()))
+        String::from_utf8(bytes.to_vec())
+            .map_err(|_| Undecodable::Corrupt(at, "a text that is not UTF-8".into()))
     }
 }
 

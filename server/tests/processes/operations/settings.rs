@@ -105,3 +105,22 @@ fn passwords_do_not_leak() {
         assert!(!text.is_empty() && !text.contains("tide-"), "{text}");
     }
 }
+
+#[test]
+fn files_are_read_as_windows_saves_them() {
+    let dir = Directory::new();
+    let utf16 = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+    fs::write(dir.sibling("redis.conf"), utf16("\u{feff}aclfile users.acl\r\n")).unwrap();
+
+    fs::write(dir.sibling("users.acl"), "\u{feff}user ann on >a\u{a0}b +@all\r\n").unwrap();
+    assert_exit(strandline(&dir, "config check redis.conf"), 0, "");
+    fs::write(dir.sibling("users.acl"), b"# cr\xe8me\r\nuser ann on >cr\xe8me\r\n").unwrap();
+    let (code, output) = strandline(&dir, "config check redis.conf");
+    assert!(code != 0 && output.contains("line 2: it has bytes that are not valid"), "{output}");
+}
+
+#[test]
+fn a_control_character_in_a_setting_is_escaped_in_info() {
+    let node = Node::sharded("--zone a\x1bb");
+    assert!(node.ask("info server").contains(r"availability_zone:a\x1bb"));
+}
