@@ -178,8 +178,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn slow_operations(&self) -> u64 {
         self.io_budget().map_or(0, |budget| budget.slow_operations())
     }
-    /// Returns the size of the file system that holds `dir`, or `None` if it is unknown. A thread
-    /// that must not wait for the disk may get the result of an earlier measurement.
+    /// Returns the size of the file system that holds `dir`, or `None` if it is unknown. The result
+    /// can be an earlier one if the file system is slow, or the thread must not wait for it.
     fn volume(&self, _dir: &Path) -> Option<Volume> {
         None
     }

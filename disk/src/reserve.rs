@@ -85,8 +85,6 @@ const BORROWED_DIVISOR: u64 = 8;
 const SHRINK_AFTER: Duration = Duration::from_secs(5);
 /// The age at which a measurement is repeated.
 pub(crate) const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
-/// If the file system is slow to answer, the next measurement waits this many times as long.
-const SLOW_MEASURE_FACTOR: u32 = 10;
 
 /// The disk space that one store uses, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -128,8 +126,6 @@ pub struct Reserve {
     expires_us: AtomicU64,
     /// The same for the last measurement that could look at the ballast.
     ballast_expires_us: AtomicU64,
-    /// How long the last measurement waited for the file system, in microseconds.
-    slowness_us: AtomicU64,
     /// Whether a thread that must not wait for the disk has found that the ballast needs resizing.
     is_resize_due: AtomicBool,
     /// The end of the [loan](Reserve::admit_move), on the same clock.
@@ -357,12 +353,7 @@ impl Reserve {
         // Without an open store, the directory may belong to another process, so the ballast must
         // not be touched.
         state.stores.retain(|store| store.strong_count() > 0);
-        let volume = self.disk.volume(&self.dir);
-        if may_wait {
-            self.slowness_us.store(self.now_us().saturating_sub(micros(now)), Ordering::Relaxed);
-            self.postpone_measuring(now);
-        }
-        let Some(volume) = volume.filter(|_| !state.stores.is_empty()) else {
+        let Some(volume) = self.disk.volume(&self.dir).filter(|_| !state.stores.is_empty()) else {
             self.spare.store(UNLIMITED, Ordering::Relaxed);
             self.allowance.store(i64::MAX, Ordering::Relaxed);
             return self.is_full.store(false, Ordering::Relaxed);
@@ -430,9 +421,7 @@ impl Reserve {
         let expires_us = micros(now + MEASURE_INTERVAL);
         self.expires_us.store(expires_us, Ordering::Relaxed);
         if blocking::is_allowed() {
-            let slowness = Duration::from_micros(self.slowness_us.load(Ordering::Relaxed));
-            let interval = MEASURE_INTERVAL.max(slowness * SLOW_MEASURE_FACTOR);
-            self.ballast_expires_us.store(micros(now + interval), Ordering::Relaxed);
+            self.ballast_expires_us.store(expires_us, Ordering::Relaxed);
         }
     }
 
@@ -566,7 +555,6 @@ impl ReservedDisk {
             is_full: AtomicBool::new(false),
             expires_us: AtomicU64::new(0),
             ballast_expires_us: AtomicU64::new(0),
-            slowness_us: AtomicU64::new(0),
             is_resize_due: AtomicBool::new(false),
             lent_until_us: AtomicU64::new(0),
             allowance: AtomicI64::new(0),

@@ -3,6 +3,7 @@
 //! The parent module forwards its calls here. Calls that only give advice to the kernel ignore
 //! their errors.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSliceMut};
 use std::num::NonZeroU64;
@@ -10,6 +11,7 @@ use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
 use memmap2::{Advice, MmapMut};
 use rustix::event::{EventfdFlags, eventfd};
@@ -18,6 +20,7 @@ use rustix::io::{Errno, ReadWriteFlags};
 
 use super::{DirectAlignment, Location, Quota};
 use crate::SyncMethod;
+use crate::sync::lock;
 
 /// Returns the sync method for a disk on which no method can be tried or none gains anything.
 pub(crate) fn fallback_sync_method() -> SyncMethod {
@@ -38,8 +41,27 @@ const IGNORING_WRITE_BACK: [u64; 2] = [0x2fc1_2fc1, 0x794c_7630];
 
 /// Returns whether [`write_back`] has an effect on the file system of `file`.
 pub(crate) fn has_write_back(file: &File) -> bool {
-    let magic = rustix::fs::fstatfs(file).ok().and_then(|facts| u64::try_from(facts.f_type).ok());
-    magic.is_some_and(|magic| !IGNORING_WRITE_BACK.contains(&magic))
+    magic_of(file).is_some_and(|magic| !IGNORING_WRITE_BACK.contains(&magic))
+}
+
+/// Returns the magic number of the file system of `file`. It is remembered for each device, because
+/// `fstatfs` can take seconds, and a log cannot wait that long for each new segment.
+fn magic_of(file: &File) -> Option<u64> {
+    const DEVICES_MAX: usize = 64;
+    static KNOWN: Mutex<BTreeMap<u64, u64>> = Mutex::new(BTreeMap::new());
+
+    let device = file.metadata().ok()?.dev();
+    if let Some(magic) = lock(&KNOWN).get(&device) {
+        return Some(*magic);
+    }
+    let magic = u64::try_from(rustix::fs::fstatfs(file).ok()?.f_type).ok()?;
+
+    let mut known = lock(&KNOWN);
+    if known.len() >= DEVICES_MAX {
+        known.clear();
+    }
+    known.insert(device, magic);
+    Some(magic)
 }
 
 /// Starts the write-back of `range`, and waits for that of the bytes before it. Fails with `NOSYS`
@@ -144,7 +166,7 @@ pub(crate) fn direct_alignment(file: &File) -> DirectAlignment {
 /// Turns off copy-on-write for an empty file on btrfs, if permitted. With copy-on-write, every
 /// overwrite needs new space, so even a preallocated file could not be written on a full disk.
 pub(crate) fn disable_copy_on_write(file: &File) {
-    if rustix::fs::fstatfs(file).is_ok_and(|facts| u64::try_from(facts.f_type) == Ok(BTRFS)) {
+    if magic_of(file) == Some(BTRFS) {
         let _ = rustix::fs::ioctl_getflags(file)
             .and_then(|flags| rustix::fs::ioctl_setflags(file, flags | IFlags::NOCOW));
     }

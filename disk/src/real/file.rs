@@ -16,8 +16,8 @@ use std::ops::Range;
 #[cfg(unix)]
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
 
 #[cfg(unix)]
 use super::orphaned_writes;
@@ -84,8 +84,6 @@ pub(crate) struct RealFile {
     path_check: Option<PathCheck>,
     /// Counts the slow operations. The files of a probe have none.
     device: Option<Arc<IoBudget>>,
-    /// The file system is asked only once, because it can be slow to answer.
-    has_write_back: OnceLock<bool>,
 }
 
 impl Drop for RealFile {
@@ -144,20 +142,9 @@ impl RealFile {
         let path_check = (mode == OpenMode::Log).then(|| PathCheck::new(&path, identity));
         let file = Arc::new(file);
         let is_marked = AtomicBool::new(false);
-        let has_write_back = OnceLock::new();
 
         LOG_FILES.fetch_add(usize::from(log), Ordering::Relaxed);
-        Ok(Self {
-            file,
-            is_marked,
-            path,
-            log,
-            direct,
-            access,
-            path_check,
-            device: None,
-            has_write_back,
-        })
+        Ok(Self { file, is_marked, path, log, direct, access, path_check, device: None })
     }
 
     /// Returns the file of a durable write, after checking the write's alignment.
@@ -375,7 +362,7 @@ impl File for RealFile {
 
     fn write_back(&self, range: Range<u64>) -> Result<()> {
         let _operation = self.begin("write back");
-        if !*self.has_write_back.get_or_init(|| platform::has_write_back(&self.file)) {
+        if !platform::has_write_back(&self.file) {
             return self.sync();
         }
         match platform::write_back(&self.file, range.clone()) {

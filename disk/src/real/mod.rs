@@ -226,7 +226,7 @@ impl Disk for RealDisk {
             (volume.total > 0).then_some(volume)
         };
 
-        if blocking::is_allowed() {
+        if blocking::is_allowed() && !self.recent_volume.is_slow(dir) {
             self.recent_volume.measure(dir, ask)
         } else {
             self.recent_volume.get(dir, ask)

@@ -1,7 +1,8 @@
 //! Tells a thread that [keeps time](crate::blocking) how much space is free.
 //!
 //! `statfs` can take seconds on NFS or FUSE. Such a thread therefore gets the last measurement, and
-//! a short-lived thread takes the next one. At most one of those runs at a time.
+//! a short-lived thread takes the next one. At most one of those runs at a time. While the file
+//! system is slow, all threads are served in this way, because writes wait for some of the others.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex};
@@ -17,6 +18,8 @@ const AMPLE: u64 = 4 << 30;
 /// Otherwise the caller that starts a measurement waits this long for it. That is plenty for a local
 /// file system, and far less than a heartbeat interval.
 const PATIENCE: Duration = Duration::from_millis(5);
+/// A file system that takes longer than this to answer is slow.
+const SLOW: Duration = Duration::from_millis(250);
 
 /// The last measurement of a disk's volume.
 #[derive(Debug, Default)]
@@ -28,17 +31,26 @@ pub(super) struct RecentVolume {
 #[derive(Debug, Default)]
 struct State {
     last: Option<Measurement>,
-    is_measuring: bool,
+    /// When the thread began, while it runs.
+    measuring_since: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Measurement {
     dir: PathBuf,
     started: Instant,
+    took: Duration,
     volume: Option<Volume>,
 }
 
 impl RecentVolume {
+    /// Returns whether the last or the present measurement is slow, and one has ended.
+    pub(super) fn is_slow(&self, dir: &Path) -> bool {
+        let state = lock(&self.state);
+        let is_overdue = state.measuring_since.is_some_and(|since| since.elapsed() > SLOW);
+        state.last_of(dir).is_some_and(|last| is_overdue || last.took > SLOW)
+    }
+
     /// Calls `ask` on this thread, and remembers its answer.
     pub(super) fn measure(
         &self,
@@ -50,7 +62,7 @@ impl RecentVolume {
 
         let last = &mut lock(&self.state).last;
         if last.as_ref().is_none_or(|last| last.started <= started) {
-            *last = Some(Measurement { dir: dir.into(), started, volume });
+            *last = Some(Measurement { dir: dir.into(), started, took: started.elapsed(), volume });
         }
         volume
     }
@@ -62,8 +74,8 @@ impl RecentVolume {
         ask: impl FnOnce() -> Option<Volume> + Send + 'static,
     ) -> Option<Volume> {
         let mut state = lock(&self.state);
-        if !state.is_measuring {
-            state.is_measuring = self.start(dir.into(), ask);
+        if !state.is_measuring() {
+            state.measuring_since = self.start(dir.into(), ask).then(Instant::now);
 
             let is_good_enough = state.last_of(dir).is_some_and(|last| {
                 last.started.elapsed() < AGE_MAX
@@ -71,7 +83,7 @@ impl RecentVolume {
             });
             if !is_good_enough {
                 let waited =
-                    self.measured.wait_timeout_while(state, PATIENCE, |state| state.is_measuring);
+                    self.measured.wait_timeout_while(state, PATIENCE, |state| state.is_measuring());
                 state = waited.unwrap_or_else(std::sync::PoisonError::into_inner).0;
             }
         }
@@ -87,7 +99,7 @@ impl RecentVolume {
         let recent = Arc::clone(self);
         let thread = std::thread::Builder::new().name("free-space".into()).spawn(move || {
             recent.measure(&dir, ask);
-            lock(&recent.state).is_measuring = false;
+            lock(&recent.state).measuring_since = None;
             recent.measured.notify_all();
         });
         thread.is_ok()
@@ -95,6 +107,10 @@ impl RecentVolume {
 }
 
 impl State {
+    fn is_measuring(&self) -> bool {
+        self.measuring_since.is_some()
+    }
+
     fn last_of(&self, dir: &Path) -> Option<&Measurement> {
         self.last.as_ref().filter(|last| last.dir == dir)
     }
@@ -119,8 +135,11 @@ mod tests {
         assert_eq!(recent.get(dir, move || volume(1)), volume(70));
         assert_eq!(recent.get(Path::new("other"), move || volume(1)), None);
 
+        while !recent.is_slow(dir) {
+            std::thread::sleep(PATIENCE);
+        }
         answer.send(volume(60)).unwrap();
-        drop(recent.measured.wait_while(lock(&recent.state), |state| state.is_measuring));
+        drop(recent.measured.wait_while(lock(&recent.state), |state| state.is_measuring()));
         assert_eq!(lock(&recent.state).last_of(dir).unwrap().volume, volume(60));
     }
 
