@@ -268,7 +268,7 @@ fn repair(args: &RepairArgs, owner: &dyn Owner) -> Result<Report> {
 
 /// Returns the shell command that moves the tables out of the way.
 fn move_aside(state: &Path) -> String {
-    format!("`mv {} {}`", quoted(state), quoted(&state.with_extension("aside")))
+    format!("`mv {} {}`", quoted(state), quoted(state.with_extension("aside")))
 }
 
 /// Returns advice if all corruption outside the log can be fixed without a backup. Tables can be

@@ -39,8 +39,8 @@ pub(super) struct Place<'a> {
     /// Whether the part is directly inside a `Some`. MessagePack has no bytes for the `Some`, so a
     /// `None` or a unit here would be read back as the outer `None`.
     is_in_some: bool,
-    /// Whether the part is inside a sequence or map of unknown length, which `rmp_serde` encodes into
-    /// a buffer of its own.
+    /// Whether the part is inside a sequence or map of unknown length, which `rmp_serde` encodes
+    /// into a buffer of its own.
     is_buffered: bool,
     /// The number of levels that enclose the part.
     depth: u16,

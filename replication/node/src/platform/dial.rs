@@ -12,12 +12,11 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use strandline_disk::sync::lock;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-
-use crate::sync::lock;
 
 /// The resolver of glibc gives up after two rounds of 5 s for each of three name servers.
 const LOOKUP_MAX: Duration = Duration::from_secs(30);
