@@ -4,7 +4,8 @@
 //! rename, because each may wait for the journal. A thread that sends heartbeats or counts down
 //! timeouts therefore runs inside [`forbid`]. Both disks call [`assert_allowed`] before each
 //! operation, and so does code that takes a lock which is held during one. A test that reaches such
-//! a call on the wrong thread then panics, however fast its disk is.
+//! a call on the wrong thread then panics, however fast its disk is. Through a [`ReadWatch`], such a
+//! thread can see that another one is waiting for a read.
 //!
 //! ```
 //! use strandline_disk::blocking;
@@ -15,13 +16,16 @@
 //! assert!(blocking::is_allowed());
 //! ```
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::marker::PhantomData;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::canary;
 
 thread_local! {
     static IS_ALLOWED: Cell<bool> = const { Cell::new(true) };
+    static WATCH: RefCell<Option<ReadWatch>> = const { RefCell::new(None) };
 }
 
 /// Restores the thread's earlier rule when it is dropped.
@@ -65,6 +69,40 @@ pub fn assert_allowed(operation: &str) {
         !canary::COMPILED || is_allowed(),
         "a thread that keeps time would wait for the disk: {operation}"
     );
+}
+
+/// Shows other threads whether one thread is in a [`read`]. That costs the reader no look at a clock.
+#[derive(Clone, Debug, Default)]
+pub struct ReadWatch(Arc<AtomicU64>);
+
+impl ReadWatch {
+    /// Watches this thread while it does `work`.
+    pub fn during<T>(&self, work: impl FnOnce() -> T) -> T {
+        let outer = WATCH.replace(Some(self.clone()));
+        let result = work();
+        WATCH.set(outer);
+        result
+    }
+
+    /// Returns a number that identifies the read in progress, if there is one.
+    pub fn current(&self) -> Option<u64> {
+        Some(self.0.load(Ordering::Relaxed)).filter(|count| count % 2 == 1)
+    }
+}
+
+/// Does a read of stored data that may wait for the device.
+#[inline]
+pub fn read<T>(work: impl FnOnce() -> T) -> T {
+    let count = || {
+        // A thread that is ending may have dropped its watch already.
+        let _ = WATCH.try_with(|watch| {
+            watch.borrow().as_ref().map(|watch| watch.0.fetch_add(1, Ordering::Relaxed))
+        });
+    };
+    count();
+    let result = work();
+    count();
+    result
 }
 
 #[cfg(test)]

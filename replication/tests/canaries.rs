@@ -460,6 +460,12 @@ const CANARIES: &[(&str, u64, Checker)] = &[
     ("raft/stalled-leader-silent", 1, slow_disks::stall_the_leader),
     ("raft/hung-leader-stays", 1, slow_disks::stall_the_leader),
     ("group/equally-slow-node-takes-over", 1, |_| slow_disks::slow_down_all_disks()),
+    ("group/hung-disk-not-announced", 1, |_| slow_disks::hang_the_disks_of_the_followers()),
+    ("group/slow-command-counts-as-read", 1, |_| takeover::queue_behind_a_command()),
+    ("group/slow-store-keeps-leading", 1, |_| takeover::queue_behind_a_command()),
+    ("group/slow-stores-take-turns", 1, |_| {
+        assert_eq!(slow_disks::write_without_flushes(&[1, 2, 3]), []);
+    }),
     ("group/held-write-unknown", 1, |_| slow_disks::hold_a_write_on_hung_disks()),
     ("group/slow-disk-not-announced", 1, |_| slow_disks::wait_for_the_vote_of_a_slow_node()),
     ("raft/stalled-entries-kept", 1, full_disks::a_stalled_follower_learns_of_a_new_leader),

@@ -132,6 +132,8 @@ pub enum Reason {
     DiskFailing,
     #[error("a write to its disk takes too long")]
     DiskStalled,
+    #[error("writes wait too long for its disk to read or to flush tables")]
+    StoreStalled,
     #[error("the other nodes get no heartbeats from it, and so send it no clients")]
     Unheard,
     #[error("the system is low on memory")]

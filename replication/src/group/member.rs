@@ -527,6 +527,7 @@ impl GroupMember {
             suspected: &self.suspected,
             review,
             disk: self.waiting.disk(),
+            store_us: self.waiting.store_us(),
             is_transferring: self.replica.is_transferring(),
             has_too_many_forwarders: self.forwarding.is_full(),
             is_executor_busy,
@@ -589,6 +590,8 @@ impl GroupMember {
             has_forwarded,
             is_in_transit: is_reply_queued || is_sending,
             has_held: self.unlogged.has_held(),
+            executor: self.execution().map(|execution| execution.queue()).unwrap_or_default(),
+            write_rate: self.throttle.own_rate(),
             replica: &self.replica,
             node: &self.node,
         };
@@ -820,6 +823,11 @@ impl GroupMember {
                 self.shared.delays.note(Delay::SlowDisk, self.now.steady_us);
                 self.leadership.health.note_slow_disk(from, waited_us, self.now.steady_us);
             }
+            PeerMessage::SlowStore(waited_us) => {
+                let leads = self.standing.leader == Some(from);
+                self.leadership.health.note_slow_store(from, waited_us, leads, self.now.steady_us);
+            }
+            PeerMessage::HungDisk => self.waiting.note_hung_disk(from, self.now.steady_us),
             PeerMessage::Congested if self.exchanges_heartbeats(from) => self.note_congested(),
             PeerMessage::Congested => {}
             PeerMessage::Recovered => {

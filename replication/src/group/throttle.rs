@@ -228,6 +228,8 @@ pub(super) struct GroupThrottle {
     reviewed_us: u64,
     /// The limit that this node's engine has been given, in bytes per second.
     limit: Option<u64>,
+    /// The rate that its own backlog allowed at the last review.
+    own_rate: Option<u64>,
     /// The total time that this node's writers had paused, as of the last review that had a limit.
     paused: Duration,
     /// A count of the engine's flush and compaction work, and when the count last changed or no
@@ -260,6 +262,11 @@ impl GroupThrottle {
     pub(super) fn receive_rate(&mut self, rate: u64, now_us: u64) {
         self.granted = (rate != NO_LIMIT).then_some((rate, now_us));
         self.is_grant_new = true;
+    }
+
+    /// The bytes per second that the backlog of this node's engine allows, if it limits writers.
+    pub(super) fn own_rate(&self) -> Option<u64> {
+        self.own_rate
     }
 
     /// Whether the replica has applied another [`BULK_LEN`] bytes. Call it on every tick.
@@ -311,6 +318,7 @@ impl GroupThrottle {
     fn own_backlog(&mut self, review: &Review<'_>) -> Backlog {
         let db = review.replica.engine();
         let rate = db.write_rate();
+        self.own_rate = rate;
         if rate.is_none() {
             // An engine without a backlog has no work to do, so it must not count as hung.
             self.worked_us = self.reviewed_us;

@@ -519,7 +519,9 @@ impl Connection {
                 (Role::MaybePublished, _) => self.fail_as_unknown(),
                 (_, Failure::Refused(_)) if is_due_to_disk => self.fail_first(DISK_HUNG),
                 (_, Failure::Refused(refusal)) => {
-                    let text = self.server.fit_advice(Miss::from(refusal).text);
+                    let group = self.state.route.get().map(|store| store.group());
+                    let text =
+                        self.server.fit_advice(Miss::of_refusal(&self.server, group, refusal).text);
                     self.fail_first(&text);
                 }
                 (Role::Read | Role::Watch { .. }, Failure::Unknown) => self.fail_first(UNCONFIRMED),

@@ -337,7 +337,9 @@ impl Connection {
         };
         let outcome = store.await_read(self.server.write_timeout(), confirmed).await;
         match outcome {
-            Some(result) => result.map_err(|refusal| Miss::from(&refusal)),
+            Some(result) => {
+                result.map_err(|refusal| Miss::of_refusal(&self.server, Some(group), &refusal))
+            }
             None => Err(error.map_or_else(|| unconfirmed(store), |refusal| Miss::from(&refusal))),
         }
     }

@@ -88,7 +88,9 @@ pub(super) async fn watch_node(monitor: Arc<Monitor>) {
 
         if let Some(node) = monitor.core.node() {
             let before = std::mem::replace(&mut datagrams, node.datagrams_received());
-            let is_silent = datagrams == before && !node.round_trips().is_empty();
+            // A fenced node has closed its links, and its round trips are only the last ones.
+            let is_silent =
+                datagrams == before && !node.round_trips().is_empty() && node.fenced().is_none();
             silent_rounds = if is_silent { silent_rounds.saturating_add(1) } else { 0 };
         }
         if silent_rounds >= UDP_ROUNDS_MAX {

@@ -96,7 +96,8 @@ fn identity_of(file: &fs::File, path: &Path) -> Result<Identity> {
 impl File for ImmutableFile {
     fn read_at(&self, into: &mut [u8], offset: u64) -> Result<usize> {
         blocking::assert_allowed("read");
-        read_fully(&*self.file()?, into, offset, 1)
+        let file = self.file()?;
+        blocking::read(|| read_fully(&file, into, offset, 1))
             .map_err(|error| io_error("read", &self.path, offset, error))
     }
 

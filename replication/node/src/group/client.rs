@@ -113,6 +113,7 @@ impl GroupHandle {
 
     /// Converts a refusal into the most helpful error. A fenced node reports why it is fenced. If
     /// the group has no leader or no quorum and a peer is misconfigured, the error names that peer.
+    /// Otherwise it names a disk that is hung, if that is the cause.
     pub fn explain(&self, refusal: Refusal) -> Error {
         if let Some(cause) = self.fenced() {
             return Error::of_fence(cause.to_owned());
@@ -123,7 +124,7 @@ impl GroupHandle {
             Refusal::NoLeader | Refusal::NoQuorum | Refusal::LeaderUnreachable(_)
         );
         let fault = self.replicated().and_then(|replicated| replicated.peers.fault());
-        fault.filter(|_| lacks_leader).unwrap_or_else(|| refusal.into())
+        fault.filter(|_| lacks_leader).unwrap_or_else(|| self.delays().explain(refusal).into())
     }
 
     /// Removes a node from this group. If it is then in no group, it leaves the cluster, and its id

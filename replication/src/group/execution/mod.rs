@@ -72,6 +72,7 @@ mod running;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
+use strandline_disk::blocking::ReadWatch;
 use strandline_disk::canary;
 use strandline_disk::sync::lock;
 use strandline_engine::{Engine, Index};
@@ -84,6 +85,7 @@ use self::pipeline::{
 pub use self::running::Load;
 use self::running::{Running, end_round, is_disk_low};
 use super::leadership::RunningRound;
+use super::waiting::ExecutorQueue;
 use super::{
     Completion, CompletionSink, ExecutorHealth, Failure, GroupTime, LogId, NodeId, Now,
     PeerMessage, Proposal, Refusal, Tag, Waiter,
@@ -144,6 +146,7 @@ pub struct Execution {
     busy_us: AtomicU64,
     /// Whether so many followers have a full disk that no quorum can accept more data.
     is_quorum_full: AtomicBool,
+    reads: ReadWatch,
 }
 
 impl Execution {
@@ -160,6 +163,7 @@ impl Execution {
             wake: OnceLock::new(),
             busy_us: AtomicU64::new(0),
             is_quorum_full: AtomicBool::new(false),
+            reads: ReadWatch::default(),
         }
     }
 
@@ -254,6 +258,7 @@ impl Execution {
         pipeline.term = term;
         pipeline.executor_has_work = false;
         pipeline.lost_nodes.clear();
+        pipeline.parked.clear();
         if !canary!("group/round-appended-in-later-term") {
             pipeline.generation += 1;
         }
@@ -325,11 +330,16 @@ impl Execution {
     /// Queues a proposal, or refuses it unless this node leads in `term`. `origin` is the node that
     /// forwarded it. The caller must then call [`run`](Self::run) or [`wake`](Self::wake).
     pub fn submit(&self, proposal: Proposal, origin: Option<NodeId>, term: u64) {
-        self.enqueue(Queued { proposal, origin, parkings: 0, losses: None }, term);
+        self.enqueue(Queued { proposal, origin, parkings: 0, losses: None, ticket: 0 }, term);
     }
 
     fn enqueue(&self, mut queued: Queued, term: u64) {
         let mut pipeline = lock(&self.pipeline);
+        if queued.ticket == 0 {
+            pipeline.last_ticket += 1;
+            queued.ticket = pipeline.last_ticket;
+        }
+
         let losses = *queued.losses.get_or_insert(pipeline.losses);
         let reason = if pipeline.term != Some(term) {
             pipeline.refusal.clone().unwrap_or(Refusal::NoLeader)
@@ -374,6 +384,17 @@ impl Execution {
             || pipeline.running_since_us().is_some()
             || pipeline.open.is_some()
             || pipeline.held_len > 0
+    }
+
+    /// Returns which proposals wait for the executor, and which reads it waits for.
+    pub(super) fn queue(&self) -> ExecutorQueue {
+        let pipeline = lock(&self.pipeline);
+        let queued = pipeline.queue.iter().map(|queued| queued.ticket);
+        ExecutorQueue {
+            last: pipeline.last_ticket,
+            oldest: queued.chain(pipeline.parked.values().copied()).min(),
+            reads: [self.reads.current(), pipeline.parked.keys().next().copied()],
+        }
     }
 
     /// Returns whether the executor is busy with slow work, so that proposers should keep waiting.
@@ -472,7 +493,8 @@ impl Execution {
         };
         // An open round has already executed its requests, and only continues to write its parts.
         let is_open = running.round.serial != running.round.first_serial;
-        let executed = if is_open { Ok(()) } else { running.run(clock, now, is_brief) };
+        let executed =
+            if is_open { Ok(()) } else { self.reads.during(|| running.run(clock, now, is_brief)) };
         let loads = running.loads;
         let mut open = None;
         let mut has_broadcast = false;

@@ -3,7 +3,7 @@
 //! `Execution` keeps a [`Pipeline`] under one lock. Nothing here calls the executor, and replies are
 //! only returned, so that the caller can send them after it has released that lock.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use strandline_disk::canary;
 use strandline_engine::{Index, Result};
@@ -30,6 +30,8 @@ pub(super) struct Queued {
     /// The value of `Pipeline::losses` when the proposal was first queued. A change shows that some
     /// node has failed while the proposal was parked.
     pub(super) losses: Option<u64>,
+    /// Counts the proposals in the order in which they were first queued.
+    pub(super) ticket: u64,
 }
 
 impl Queued {
@@ -178,6 +180,10 @@ pub(super) struct Pipeline {
     /// the executor must be restarted before its next round.
     pub(super) started: Option<(u64, u64)>,
     pub(super) queue: VecDeque<Queued>,
+    pub(super) last_ticket: u64,
+    /// The tickets of the parked proposals, by the numbers of their loads.
+    pub(super) parked: BTreeMap<u64, u64>,
+    pub(super) last_load: u64,
     /// The round whose parts are being written.
     pub(super) open: Option<Round>,
     /// The nodes that the executor must be told to forget before its next round.

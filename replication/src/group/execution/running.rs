@@ -132,7 +132,11 @@ impl Running<'_> {
         let mut parked = None;
         if executed == 0 {
             queued.parkings += 1;
-            parked = Some((queued, self.term));
+            let mut pipeline = lock(&self.execution.pipeline);
+            pipeline.last_load += 1;
+            let number = pipeline.last_load;
+            pipeline.parked.insert(number, queued.ticket);
+            parked = Some((queued, self.term, number));
         } else {
             self.round.answers.push(Answered {
                 is_complete: executed == queued.proposal.entries.len(),
@@ -159,8 +163,8 @@ impl Running<'_> {
 pub struct Load {
     job: LoadJob,
     db: Engine,
-    /// The proposal that waits for it, and its term.
-    parked: Option<(Queued, u64)>,
+    /// The proposal that waits for it, its term, and the number of this load.
+    parked: Option<(Queued, u64, u64)>,
     execution: Arc<Execution>,
 }
 
@@ -168,7 +172,8 @@ impl Load {
     /// Reads the data, and queues the parked proposal again.
     pub fn run(self) {
         (self.job)(&self.db);
-        if let Some((queued, term)) = self.parked {
+        if let Some((queued, term, number)) = self.parked {
+            lock(&self.execution.pipeline).parked.remove(&number);
             self.execution.enqueue(queued, term);
             self.execution.wake();
         }

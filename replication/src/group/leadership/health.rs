@@ -4,7 +4,8 @@
 //!
 //! A leader with a stalled disk hands over only to a voter whose disk is clearly faster. Among disks
 //! that are all slow some follower is often ahead, but an election would only add more slow syncs.
-//! The leader knows a peer's speed from its lag, and from the waits that the peer reports.
+//! The leader knows a peer's speed from its lag, and from the waits that the peer reports. The
+//! same holds for a slow store, whose waits `waiting` measures.
 //!
 //! The successor may be unhealthy too, so transfers are spaced out. A leader that cannot run at all
 //! is replaced by an ordinary election.
@@ -36,14 +37,48 @@ const MEMORY_US_MAX: u64 = 30_000_000;
 /// The most waits of one peer that are remembered. It reports at most 300 in `MEMORY_US_MAX`.
 const WAITS_MAX: usize = 512;
 
+/// A leader whose store was slow counts as slow for this long, because it cannot be measured again
+/// while it follows. If all stores are slow, the leadership would otherwise go round and round.
+const SLOW_LEADER_US: u64 = 120_000_000;
+
+/// The recent waits of each peer, and until when each is remembered. A wait that a later one exceeds
+/// is left out.
+#[derive(Debug, Default)]
+struct PeerWaits(BTreeMap<NodeId, Vec<(u64, u64)>>);
+
+impl PeerWaits {
+    fn note(&mut self, peer: NodeId, waited_us: u64, now_us: u64) {
+        self.note_for(
+            peer,
+            waited_us,
+            waited_us.saturating_mul(MEMORY_RATIO).min(MEMORY_US_MAX),
+            now_us,
+        );
+    }
+
+    fn note_for(&mut self, peer: NodeId, waited_us: u64, memory_us: u64, now_us: u64) {
+        // Shorter waits are kept too. The disk would otherwise seem fast when its longest expires.
+        let waits = self.0.entry(peer).or_default();
+        waits.retain(|(known_us, end_us)| now_us < *end_us && *known_us > waited_us);
+        if waits.len() < WAITS_MAX {
+            waits.push((waited_us, now_us + memory_us));
+        }
+    }
+
+    fn of(&self, peer: NodeId, now_us: u64) -> u64 {
+        let waits = self.0.get(&peer).into_iter().flatten();
+        let recent = waits.filter(|(_, until_us)| now_us < *until_us);
+        recent.map(|(waited_us, _)| *waited_us).max().unwrap_or(0)
+    }
+}
+
 #[derive(Debug)]
 pub(in crate::group) struct Health {
     tick_us: u64,
     disk_stall_us_max: u64,
     memory_free_min: u64,
-    /// The recent waits of each peer for its disk, and until when each is remembered. A wait that
-    /// a later one exceeds is left out.
-    peer_waits: BTreeMap<NodeId, Vec<(u64, u64)>>,
+    disk_waits: PeerWaits,
+    store_waits: PeerWaits,
     /// Since when this leader's node has been unheard.
     unheard_since_us: Option<u64>,
     /// Whether a proposal or an ingestion has lacked space since the last tick, and before it.
@@ -58,7 +93,8 @@ impl Health {
             tick_us: config.tick_us,
             disk_stall_us_max: config.disk_stall_us_max,
             memory_free_min: config.memory_free_min,
-            peer_waits: BTreeMap::new(),
+            disk_waits: PeerWaits::default(),
+            store_waits: PeerWaits::default(),
             unheard_since_us: None,
             lacks_space: false,
             lacked_space: false,
@@ -72,13 +108,24 @@ impl Health {
 
     /// Notes that a peer has been waiting for its disk for `waited_us`.
     pub(in crate::group) fn note_slow_disk(&mut self, peer: NodeId, waited_us: u64, now_us: u64) {
-        let until_us = now_us + waited_us.saturating_mul(MEMORY_RATIO).min(MEMORY_US_MAX);
+        self.disk_waits.note(peer, waited_us, now_us);
+    }
 
-        // Shorter waits are kept too. The disk would otherwise seem fast when its longest expires.
-        let waits = self.peer_waits.entry(peer).or_default();
-        waits.retain(|(known_us, end_us)| now_us < *end_us && *known_us > waited_us);
-        if waits.len() < WAITS_MAX {
-            waits.push((waited_us, until_us));
+    /// Notes that writes have been waiting for the store of a peer, which `leads` or follows.
+    pub(in crate::group) fn note_slow_store(
+        &mut self,
+        peer: NodeId,
+        waited_us: u64,
+        leads: bool,
+        now_us: u64,
+    ) {
+        self.store_waits.note(peer, waited_us, now_us);
+
+        // The store of a follower is also behind after each restart. Only that of a leader is a
+        // reason not to return the leadership to it.
+        if leads && self.is_long(waited_us.saturating_mul(2)) {
+            self.disk_waits.note(peer, waited_us, now_us);
+            self.store_waits.note_for(peer, u64::MAX, SLOW_LEADER_US, now_us);
         }
     }
 
@@ -90,12 +137,12 @@ impl Health {
 
     /// Whether a peer's disk has lately been so slow that the peer might soon hand over again.
     pub(super) fn is_slow(&self, peer: NodeId, now_us: u64) -> bool {
-        self.is_long(self.wait_of(peer, now_us).saturating_mul(2))
+        self.is_long(self.disk_waits.of(peer, now_us).saturating_mul(2))
     }
 
     /// The time that a peer may need to catch up and to save its vote, as far as its disk is slow.
     pub(super) fn election_us_of(&self, peer: NodeId, now_us: u64) -> u64 {
-        self.wait_of(peer, now_us).min(HUNG_AFTER_US) * WAIT_RATIO_MAX
+        self.disk_waits.of(peer, now_us).min(HUNG_AFTER_US) * WAIT_RATIO_MAX
     }
 
     /// Returns the transfer for the most serious problem that another node could solve.
@@ -113,6 +160,12 @@ impl Health {
             let to = match reason {
                 Reason::DiskStalled => {
                     facts.status.successor_among(|peer| self.is_faster(peer, facts, now_us))?.id
+                }
+                Reason::StoreStalled => {
+                    facts
+                        .status
+                        .successor_among(|peer| self.has_faster_store(peer, facts, now_us))?
+                        .id
                 }
                 // Without a quorum that has space, the next leader would refuse the same writes.
                 Reason::DiskFull if facts.status.is_quorum_full => return None,
@@ -138,6 +191,12 @@ impl Health {
             (Reason::DiskFailing, !is_full && (log.is_failing || log.space == Space::Poisoned)),
             // A full log makes its entries wait too, but its disk is not slow.
             (Reason::DiskStalled, !is_full && self.is_long(facts.disk.waited_us)),
+            (
+                Reason::StoreStalled,
+                !is_full
+                    && self.is_long(facts.store_us)
+                    && !canary!("group/slow-store-keeps-leading"),
+            ),
             (Reason::Unheard, self.is_long(unheard_us / UNHEARD_STALLS)),
             (Reason::LowMemory, node.free_memory.is_some_and(|free| free < self.memory_free_min)),
             (Reason::ExecutorStuck, facts.is_executor_stuck),
@@ -149,17 +208,22 @@ impl Health {
     /// is faster than one that is hung.
     fn is_faster(&self, peer: &PeerStatus, facts: &Facts<'_>, now_us: u64) -> bool {
         let is_ahead = peer.matched > facts.status.durable || peer.matched == facts.status.last;
-        let reported_us = self.wait_of(NodeId::hosting(peer.id), now_us);
-        let latency_us = reported_us.max(peer.lag_ticks * self.tick_us);
-        let is_clear = latency_us.saturating_mul(WAIT_RATIO_MAX) <= facts.disk.waited_us
+        let is_clear = self.latency_us(peer, now_us).saturating_mul(WAIT_RATIO_MAX)
+            <= facts.disk.waited_us
             || canary!("group/equally-slow-node-takes-over");
         is_ahead && (is_clear || facts.disk.is_hung())
     }
 
-    fn wait_of(&self, peer: NodeId, now_us: u64) -> u64 {
-        let waits = self.peer_waits.get(&peer).into_iter().flatten();
-        let recent = waits.filter(|(_, until_us)| now_us < *until_us);
-        recent.map(|(waited_us, _)| *waited_us).max().unwrap_or(0)
+    fn has_faster_store(&self, peer: &PeerStatus, facts: &Facts<'_>, now_us: u64) -> bool {
+        let store_us = self.store_waits.of(NodeId::hosting(peer.id), now_us);
+        let latency_us = self.latency_us(peer, now_us).max(store_us);
+        let is_clear = latency_us.saturating_mul(WAIT_RATIO_MAX) <= facts.store_us;
+        (is_clear || canary!("group/slow-stores-take-turns")) && !peer.is_disk_full
+    }
+
+    /// The time that an entry takes to become durable on a peer.
+    fn latency_us(&self, peer: &PeerStatus, now_us: u64) -> u64 {
+        self.disk_waits.of(NodeId::hosting(peer.id), now_us).max(peer.lag_ticks * self.tick_us)
     }
 
     fn is_long(&self, time_us: u64) -> bool {
@@ -186,7 +250,7 @@ mod tests {
             health.note_slow_disk(peer, waited_ms * 1000, seconds * 1_000_000);
         }
 
-        assert_eq!(health.wait_of(peer, 31_000_000), 2_000_000);
-        assert_eq!(health.wait_of(peer, 45_000_000), 0);
+        assert_eq!(health.disk_waits.of(peer, 31_000_000), 2_000_000);
+        assert_eq!(health.disk_waits.of(peer, 45_000_000), 0);
     }
 }

@@ -11,6 +11,7 @@
 //! | `DiskFull` | its disk is full, and a quorum has room | the successor | `health` |
 //! | `DiskFailing` | writes to its disk fail | the successor | `health` |
 //! | `DiskStalled` | a write has waited for its disk for `disk_stall_max` | a clearly faster voter | `health` |
+//! | `StoreStalled` | writes have waited as long for its reads or flushes | a clearly faster voter | `health` |
 //! | `Unheard` | its node's heartbeats reach no member | the successor | `health` |
 //! | `LowMemory` | less than `memory_free_min` is free | the successor | `health` |
 //! | `ExecutorStuck` | the application cannot stop a request | the successor | `health` |
@@ -57,6 +58,8 @@ pub(super) struct Facts<'a> {
     pub(super) review: Review,
     /// How long this leader has been waiting for its own disk.
     pub(super) disk: Wait,
+    /// The microseconds that writes wait for its store.
+    pub(super) store_us: u64,
     pub(super) is_transferring: bool,
     pub(super) has_too_many_forwarders: bool,
     /// Whether a slow command is running, which a transfer would discard.

@@ -42,6 +42,8 @@ const CONGESTED: u8 = 13;
 const IMPAIRED: u8 = 14;
 const RECOVERED: u8 = 15;
 const SLOW_DISK: u8 = 32;
+const SLOW_STORE: u8 = 33;
+const HUNG_DISK: u8 = 34;
 
 /// Stands for a missing time in a clock report.
 const NO_TIME: u64 = u64::MAX;
@@ -112,6 +114,11 @@ pub enum PeerMessage {
     /// An entry or a vote has been waiting for the sender's disk for this many microseconds. The
     /// recipient's requests keep waiting, and a leader does not hand over to the sender.
     SlowDisk(u64),
+    /// Writes have been waiting this many microseconds for the sender's store, as for its reads or
+    /// flushes. A leader whose own store is slow does not hand over to the sender.
+    SlowStore(u64),
+    /// The sender's disk has completed nothing for seconds. The recipient's errors can then name it.
+    HungDisk,
     /// The sender cannot run commands, so it should not lead. It repeats this while that lasts.
     Impaired {
         /// How severe that is.
@@ -180,6 +187,8 @@ impl PeerMessage {
             Self::Time(_)
             | Self::Busy
             | Self::SlowDisk(_)
+            | Self::SlowStore(_)
+            | Self::HungDisk
             | Self::Congested
             | Self::Impaired { .. }
             | Self::Recovered
@@ -250,6 +259,8 @@ impl PeerMessage {
             }
             Self::Busy => begin(BUSY, &[]),
             Self::SlowDisk(waited_us) => begin(SLOW_DISK, &[*waited_us]),
+            Self::SlowStore(waited_us) => begin(SLOW_STORE, &[*waited_us]),
+            Self::HungDisk => begin(HUNG_DISK, &[]),
             Self::Congested => begin(CONGESTED, &[]),
             Self::Recovered => begin(RECOVERED, &[]),
             Self::Impaired { impairment, version, reason } => {
@@ -465,6 +476,8 @@ fn take_message(kind: u8, input: &mut Reader<'_>) -> Result<PeerMessage> {
         TIME => PeerMessage::Time(take_clock_report(input)?),
         BUSY => PeerMessage::Busy,
         SLOW_DISK => PeerMessage::SlowDisk(input.take()?),
+        SLOW_STORE => PeerMessage::SlowStore(input.take()?),
+        HUNG_DISK => PeerMessage::HungDisk,
         CONGESTED => PeerMessage::Congested,
         RECOVERED => PeerMessage::Recovered,
         IMPAIRED => {
@@ -527,6 +540,8 @@ mod tests {
             PeerMessage::Busy,
             PeerMessage::Congested,
             PeerMessage::SlowDisk(1 << 20),
+            PeerMessage::SlowStore(1 << 20),
+            PeerMessage::HungDisk,
             PeerMessage::Recovered,
             PeerMessage::Impaired {
                 impairment: Impairment::NoMachine,

@@ -11,6 +11,8 @@
 
 use std::time::Duration;
 
+use crate::group::{NodeId, Refusal};
+
 /// A full link or slow disks excuse a request only up to this age. Other traffic could otherwise
 /// keep it waiting for ever.
 const DELAYED_MAX: Duration = Duration::from_secs(30);
@@ -44,9 +46,21 @@ impl Delay {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DelayReport {
     since: [Option<Duration>; Delay::ALL.len()],
+    hung_disk: Option<NodeId>,
 }
 
 impl DelayReport {
+    pub(super) fn with_hung_disk(hung_disk: Option<NodeId>) -> Self {
+        Self { hung_disk, ..Self::default() }
+    }
+
+    /// Replaces a refusal that names only a symptom by its cause, if that is known.
+    pub fn explain(&self, refusal: Refusal) -> Refusal {
+        let is_symptom =
+            matches!(refusal, Refusal::NoLeader | Refusal::NoQuorum | Refusal::Overloaded);
+        self.hung_disk.filter(|_| is_symptom).map_or(refusal, Refusal::HungDisk)
+    }
+
     /// Returns the time since `delay` was last noted, or `None` if it never was.
     pub fn since(&self, delay: Delay) -> Option<Duration> {
         self.since[delay as usize]

@@ -26,11 +26,16 @@
 //!
 //! A write that times out has an unknown outcome. Before that happens, the leader therefore refuses
 //! the writes that it has not logged yet.
+//!
+//! Two further findings are no delays. A long wait for the `store` makes a leader hand over (see
+//! `leadership`). A hung disk is the *cause* that [`DelayReport::explain`] gives for a failed request:
+//! this node's own at any time, and that of a peer while the group makes no progress.
 
 mod congestion;
 mod deadline;
 mod election;
 mod stage;
+mod store;
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -43,6 +48,8 @@ pub use self::deadline::{Deadline, Delay, DelayReport};
 pub(super) use self::election::HeartbeatDelays;
 use self::stage::Stage;
 pub(super) use self::stage::{Position, Wait};
+pub(super) use self::store::ExecutorQueue;
+use self::store::StoreWatch;
 use super::proposals::fragments::APPLY_US_MAX;
 use super::{Effects, NodeFacts, NodeId, PeerMessage};
 use crate::{HUNG_AFTER_US, RaftReplica, Role};
@@ -62,6 +69,8 @@ struct Records {
     /// When each kind of delay was last noted, on the steady clock.
     noted_us: [Option<u64>; Delay::ALL.len()],
     disk: Stage,
+    /// The node whose hung disk makes requests fail, as of the last tick.
+    hung_disk: Option<NodeId>,
 }
 
 impl Delays {
@@ -80,8 +89,9 @@ impl Delays {
     }
 
     pub(super) fn report(&self, now_us: u64) -> DelayReport {
-        let mut report = DelayReport::default();
-        for (delay, noted_us) in Delay::ALL.into_iter().zip(lock(&self.0).noted_us) {
+        let records = lock(&self.0);
+        let mut report = DelayReport::with_hung_disk(records.hung_disk);
+        for (delay, noted_us) in Delay::ALL.into_iter().zip(records.noted_us) {
             if let Some(at_us) = noted_us {
                 report.note(delay, Duration::from_micros(now_us.saturating_sub(at_us)));
             }
@@ -103,6 +113,9 @@ pub(super) struct Facts<'a> {
     pub(super) is_in_transit: bool,
     /// Whether this leader has writes that it cannot append yet.
     pub(super) has_held: bool,
+    pub(super) executor: ExecutorQueue,
+    /// The bytes per second to which the backlog of this node's engine limits writers.
+    pub(super) write_rate: Option<u64>,
 }
 
 /// The actions that the member must take after a tick.
@@ -120,8 +133,12 @@ pub(super) struct Waiting {
     congestion: Congestion,
     commit: Stage,
     disk: Wait,
-    /// When the peers were last told that this node's disk is slow.
-    announced_us: Option<u64>,
+    store: StoreWatch,
+    store_us: u64,
+    /// When the peers were last told that this node's disk is slow or hung, and its store slow.
+    announced_us: [Option<u64>; 2],
+    /// The peer that has last reported a hung disk, and until when that is believed.
+    hung_peer: Option<(NodeId, u64)>,
     /// Since when this leader has held writes back without appending any, and its last entry then.
     held: Option<(u64, u64)>,
     /// The progress of the ingestion that is being applied, and when it last changed.
@@ -132,6 +149,15 @@ impl Waiting {
     /// The wait for this node's disk, as of the last tick.
     pub(super) fn disk(&self) -> Wait {
         self.disk
+    }
+
+    /// The microseconds that writes wait for this node's store, as of the last tick.
+    pub(super) fn store_us(&self) -> u64 {
+        self.store_us
+    }
+
+    pub(super) fn note_hung_disk(&mut self, peer: NodeId, now_us: u64) {
+        self.hung_peer = Some((peer, now_us + REPORT_US));
     }
 
     /// Notes the present delays, and tells the peers of those that they cannot see.
@@ -148,8 +174,16 @@ impl Waiting {
         }
         self.watch_disk(facts.replica, delays, now_us, effects);
         let (commit, held_us) = self.watch_backlog(facts, delays, now_us);
+        let entries = self.watch_store(facts, held_us, now_us, effects);
 
         let is_overdue = self.disk.is_hung() || commit.is_hung() || held_us >= HUNG_AFTER_US;
+        let is_stuck = is_overdue || facts.replica.leader().is_none();
+        let is_own =
+            (self.disk.is_hung() || entries.is_hung()) && has_no_other_cause(facts.replica);
+        let peer = self.hung_peer.filter(|(_, until_us)| is_stuck && now_us < *until_us);
+        lock(&delays.0).hung_disk =
+            is_own.then(|| NodeId::hosting(facts.replica.id())).or(peer.map(|(peer, _)| peer));
+
         let is_excused = || {
             let deadline = Deadline::new(Duration::from_micros(REPORT_US), &Delay::ALL);
             let age = Duration::from_micros(held_us + HUNG_AFTER_US);
@@ -207,11 +241,47 @@ impl Waiting {
         };
         self.disk = delays.observe_disk(position, now_us);
 
-        let is_due = self.announced_us.is_none_or(|at_us| now_us >= at_us + SLOW_AFTER_US);
-        if self.disk.is_slow() && is_due && !canary!("group/slow-disk-not-announced") {
-            self.announced_us = Some(now_us);
-            effects.tell_members(&replica.status(), &PeerMessage::SlowDisk(self.disk.waited_us));
+        let message = if self.disk.is_slow() && !canary!("group/slow-disk-not-announced") {
+            PeerMessage::SlowDisk(self.disk.waited_us)
+        } else if self.disk.is_hung()
+            && has_no_other_cause(replica)
+            && !canary!("group/hung-disk-not-announced")
+        {
+            PeerMessage::HungDisk
+        } else {
+            return;
+        };
+        announce(&mut self.announced_us[0], &message, replica, now_us, effects);
+    }
+
+    /// Measures the wait for the store, and returns the part that is that of the committed entries.
+    /// The peers are told, so that a leader knows whether one of them would do better.
+    fn watch_store(
+        &mut self,
+        facts: &Facts<'_>,
+        held_us: u64,
+        now_us: u64,
+        effects: &mut Effects,
+    ) -> Wait {
+        let replica = facts.replica;
+        let has_slow_entry =
+            facts.is_executing || facts.is_fragmenting || self.ingestion.0.is_some();
+        let entries = self.store.of_entries(replica, has_slow_entry, now_us);
+
+        // Writes are also held back for a commit, a slow entry, or a peer that catches up.
+        let is_held_by_log = held_us > 0
+            && replica.committed() == replica.last()
+            && !(has_slow_entry || replica.is_changing() || replica.is_throttling());
+        self.store_us = (if is_held_by_log { held_us } else { 0 })
+            .max(entries.waited_us)
+            .max(self.store.of_executor(facts.executor, now_us))
+            .max(self.store.of_throttle(facts.write_rate, now_us));
+
+        if self.store_us >= SLOW_AFTER_US {
+            let message = PeerMessage::SlowStore(self.store_us);
+            announce(&mut self.announced_us[1], &message, replica, now_us, effects);
         }
+        entries
     }
 
     /// The rules for `Delay::Backlog`. Returns the wait for the commit, and that of the held writes.
@@ -238,4 +308,24 @@ impl Waiting {
         }
         (commit, held_us)
     }
+}
+
+/// Sends `message` to all members, unless the last one of its kind has left only a moment ago.
+fn announce(
+    last_us: &mut Option<u64>,
+    message: &PeerMessage,
+    replica: &RaftReplica,
+    now_us: u64,
+    effects: &mut Effects,
+) {
+    if last_us.is_none_or(|at_us| now_us >= at_us + SLOW_AFTER_US) {
+        *last_us = Some(now_us);
+        effects.tell_members(&replica.status(), message);
+    }
+}
+
+/// A full disk and a corrupt state stop all progress too, but have errors of their own.
+fn has_no_other_cause(replica: &RaftReplica) -> bool {
+    let db = replica.engine();
+    !replica.is_short_of_space() && !db.log().stats().is_full && db.corruption().is_none()
 }

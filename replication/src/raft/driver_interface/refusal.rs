@@ -47,6 +47,9 @@ pub enum Refusal {
     /// The leader's disk is full.
     #[error("the disk is full")]
     DiskFull,
+    /// The request has failed because the disk of this member has completed nothing for seconds.
+    #[error("the disk of node {0} does not complete its reads or writes")]
+    HungDisk(NodeId),
     /// This replica cannot serve reads until its state has been replaced.
     #[error("this node's state is corrupt and is being replaced by the leader's")]
     Corrupt,

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use strandline_replication::group::{Delay, Failure, Input, Reason, Refusal};
-use strandline_replication::{Event, HUNG_AFTER_US, MembershipChange, ReplicaId, Role};
+use strandline_replication::cluster::Mode;
+use strandline_replication::group::{Delay, Failure, Input, NodeId, Reason, Refusal};
+use strandline_replication::{Event, HUNG_AFTER_US, MembershipChange, Options, ReplicaId, Role};
 
 use super::Cluster;
 use super::groups::Groups;
@@ -161,6 +162,51 @@ pub fn hold_a_write_on_hung_disks() {
     groups.propose(1, &[b"held"]);
     assert_eq!(groups.outcome(400), None);
     assert_eq!(groups.outcome(200), Some(Err(Failure::Refused(Refusal::Overloaded))));
+}
+
+/// Returns the cause that a node gives for a request that has timed out.
+fn cause_on(groups: &Groups, id: u64) -> Refusal {
+    groups.running[&id].shared().delays(groups.now().steady_us).explain(Refusal::NoQuorum)
+}
+
+/// A hung disk is blamed on its own node, and on the others once they cannot do without it.
+pub fn hang_the_disks_of_the_followers() {
+    let mut groups = start();
+    groups.disks[&2].set_stepped(true);
+    assert!(groups.write(1, b"committed"));
+    groups.rounds(600);
+    assert_eq!(
+        [1, 2].map(|id| cause_on(&groups, id)),
+        [Refusal::NoQuorum, Refusal::HungDisk(NodeId(2))]
+    );
+
+    groups.disks[&3].set_stepped(true);
+    assert!(!groups.write(1, b"stuck"));
+    groups.rounds(600);
+    assert!(matches!(cause_on(&groups, 1), Refusal::HungDisk(NodeId(2 | 3))));
+
+    for id in [2, 3] {
+        while groups.disks[&id].complete_one().is_some() {}
+        groups.disks[&id].set_stepped(false);
+    }
+    groups.rounds(100);
+    assert!((1..=3).all(|id| cause_on(&groups, id) == Refusal::NoQuorum));
+}
+
+/// Writes through node 2 for 10 s while the stores of the `slow` nodes flush nothing. Returns the
+/// transfers that this causes.
+pub fn write_without_flushes(slow: &[u64]) -> Vec<(u64, u64, Reason)> {
+    let small = |options: &mut Options| options.db.engine.memtable_size = 16 << 10;
+    let mut groups = Groups::start_with(3, &[], Mode::default(), small);
+    groups.transfer(1);
+    groups.transfers.clear();
+
+    groups.without_work.extend(slow);
+    for number in 0..200_u8 {
+        groups.propose(2, &[&[number; 1000]]);
+        groups.rounds(5);
+    }
+    groups.transfers
 }
 
 /// A node with a fast disk learns that an election waits for the slow disk of another one.

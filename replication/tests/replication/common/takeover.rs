@@ -2,7 +2,8 @@
 //!
 //! A key that starts with `!` is a command. The test executor logs it unchanged, unless its node is
 //! impaired. It blocks on a command that contains `slow` until the test resumes it, and takes one that
-//! contains `again` for a repetition. Node 1 leads at first, and is the preferred leader.
+//! contains `again` for a repetition. One that contains `cold` blocks in a read of the disk. Node 1
+//! leads at first, and is the preferred leader.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -10,6 +11,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
+use strandline_disk::blocking;
 use strandline_engine::{Changes, ENTRY_HEADER_LEN, Engine, Entry, Result, View};
 use strandline_replication::Body;
 use strandline_replication::cluster::{MapChange, Mode};
@@ -77,6 +79,12 @@ impl Executor for Machine {
             let (resume, is_resumed) = channel();
             self.0.on_block.lock().unwrap().take().unwrap().send(resume).unwrap();
             let _ = is_resumed.recv();
+        } else if text.contains("cold") {
+            let (resume, is_resumed) = channel();
+            blocking::read(|| {
+                self.0.on_block.lock().unwrap().take().unwrap().send(resume).unwrap();
+                let _ = is_resumed.recv();
+            });
         }
 
         let entries = vec![[header, text.as_bytes()].concat()];
@@ -208,6 +216,18 @@ pub fn hang_the_preferred_leader(sender: u64) {
     cluster.outcome(3);
     assert!((1..=3).all(|id| cluster.impaired(id).is_empty() && !cluster.groups.has(id, b"!slow")));
     cluster.groups.until("node 1 leads again", |groups| groups.leader() == Some(1));
+}
+
+/// A command waits for 2 s behind one that computes, and then behind one that reads.
+pub fn queue_behind_a_command() {
+    for (first, hands_over) in [("!slow", false), ("!cold", true)] {
+        let mut cluster = Cluster::start(3);
+        assert_eq!(cluster.send(2, first), None);
+        assert_eq!(cluster.send(2, "!next"), None);
+        cluster.groups.rounds(2 * SECOND);
+        assert_eq!(cluster.leader() != 1, hands_over, "{first}");
+        cluster.resume(1);
+    }
 }
 
 /// Without a successor, the leader waits for a minute, and then serves all but commands.

@@ -58,6 +58,20 @@ fn a_write_that_never_reached_the_log_is_refused() {
     hold_a_write_on_hung_disks();
 }
 
+/// Regression: errors blamed the majority, or too many writes.
+#[test]
+fn a_hung_disk_is_named_as_the_cause() {
+    hang_the_disks_of_the_followers();
+}
+
+/// Regression: only a slow WAL made a leader hand over.
+#[test]
+fn a_leader_that_is_slow_to_flush_hands_over_to_a_node_that_is_not() {
+    assert_eq!(write_without_flushes(&[1, 2]), [(1, 3, Reason::StoreStalled)]);
+    assert_eq!(write_without_flushes(&[1, 2, 3]), []);
+    assert_eq!(write_without_flushes(&[3]), []);
+}
+
 #[test]
 fn a_slow_vote_is_a_delay_on_all_nodes() {
     wait_for_the_vote_of_a_slow_node();

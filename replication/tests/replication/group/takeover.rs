@@ -38,3 +38,9 @@ fn the_least_impaired_node_keeps_the_leadership() {
 fn commands_fail_while_no_transfer_succeeds() {
     takeover::lose_the_transfers();
 }
+
+/// Regression: a leader whose disk was slow to read set the pace of its group.
+#[test]
+fn a_leader_hands_over_if_commands_wait_for_its_reads_but_not_for_its_computing() {
+    takeover::queue_behind_a_command();
+}

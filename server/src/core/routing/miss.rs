@@ -4,7 +4,7 @@
 //! script can return any text after it has written.
 
 use serde::{Deserialize, Serialize};
-use strandline_node::Refusal;
+use strandline_node::{GroupHandle, Refusal};
 use strandline_redis::error::{DISK_FULL, THROTTLED};
 use strandline_redis::slots::Closed;
 
@@ -79,6 +79,19 @@ impl Miss {
         Closed { slot, is_sealed: true }.into()
     }
 
+    /// Returns the miss for a refusal by `group`, which names the cause where the refusal has only a
+    /// symptom.
+    pub fn of_refusal(core: &Core, group: Option<&GroupHandle>, refusal: &Refusal) -> Self {
+        match refusal {
+            // A fenced node closes its replicas too.
+            Refusal::Closed => Self::of_excluded_node(core).unwrap_or_else(|| refusal.into()),
+            Refusal::Overloaded if let Some(group) = group => {
+                (&group.delays().explain(Refusal::Overloaded)).into()
+            }
+            _ => refusal.into(),
+        }
+    }
+
     /// Returns the miss of a node that was removed or is fenced. Such a node hears of no leader,
     /// however healthy its cluster is.
     pub fn of_excluded_node(core: &Core) -> Option<Self> {
@@ -99,6 +112,12 @@ impl From<&Refusal> for Miss {
         let degraded = |text: String| Self::new(Cause::Degraded, text);
         match refusal {
             Refusal::Overloaded => Self::new(Cause::Throttled, THROTTLED),
+            Refusal::HungDisk(_) => Self::new(
+                Cause::Throttled,
+                format!(
+                    "THROTTLED retry_in_ms=1000 reason={refusal}; the command was not executed"
+                ),
+            ),
             Refusal::Busy => degraded(BUSY.into()),
             Refusal::DiskFull => degraded(DISK_FULL.into()),
             Refusal::Storage(reason) => degraded(format!("MISCONF {reason}")),
