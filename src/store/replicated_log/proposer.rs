@@ -25,9 +25,9 @@
 //! command. It has the command's number, so the caller gets the reply if an earlier attempt was
 //! committed, and otherwise knows that none ever will be.
 //!
-//! Proposing a full window one write at a time would take minutes, and a leader is seldom lost
-//! because of a command. If more than 128 writes were in flight, the first loss is therefore not
-//! counted. They are proposed again 128 at a time, so that a second loss leaves few suspects.
+//! Each of those takes a round trip, and a leader is seldom lost because of a command. The first
+//! loss is therefore not counted if more than 8 writes were in flight, or more than 128 if the leader
+//! has stalled. They are proposed again 128 at a time, so that a second loss leaves few suspects.
 //!
 //! Lock order: `last_token`, the group's locks, the state of the queue.
 
@@ -77,8 +77,11 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// A command is abandoned once it has been lost with this many leaders.
 const LOST_LEADERS_MAX: u32 = 2;
 
-/// The most writes that are proposed one at a time after the first loss of a leader.
+/// The most writes that are proposed one at a time after a stall, or a second loss of a leader.
 const SUSPECTS_MAX: usize = 128;
+
+/// The same after the first loss of a leader that has not stalled.
+const FIRST_SUSPECTS_MAX: usize = 8;
 
 /// The longest wait for the entry that closes the session. If that is lost, the replicas close the
 /// session later by themselves.
@@ -739,7 +742,11 @@ impl State {
         if !self.jobs.range(..lost).any(|job| matches!(job.write.action, Action::Command(_))) {
             return;
         }
-        if lost > SUSPECTS_MAX {
+
+        let is_suspicious = *setback == Setback::Failed(Failure::Refused(Refusal::Stalled))
+            || self.last_finished() < self.last_spared
+            || canary!("library/lost-commands-repeated-singly");
+        if lost > if is_suspicious { SUSPECTS_MAX } else { FIRST_SUSPECTS_MAX } {
             self.last_spared = self.last_finished() + lost as u64;
             return;
         }

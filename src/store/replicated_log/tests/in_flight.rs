@@ -138,24 +138,26 @@ fn writes_that_wait_for_room_time_out_with_those_in_flight() {
 }
 
 #[test]
-fn a_window_of_commands_is_not_repeated_one_at_a_time_after_a_lost_leader() {
-    let group = Group::open(&SimulatedDisk::new(1));
-    let process = group.start_process(1);
-    process.execute(b"first");
+pub(super) fn many_commands_are_not_repeated_one_at_a_time_after_a_lost_leader() {
+    for count in [1000, 100, 20] {
+        let group = Group::open(&SimulatedDisk::new(1));
+        let process = group.start_process(1);
+        process.execute(b"first");
 
-    group.hold();
-    let commands: Vec<_> = (0..1000).map(|_| process.submit(b"innocent")).collect();
-    process.0.send();
-    wait_until(|| group.held_len() == commands.len());
-    for proposal in group.take_held() {
-        proposal.waiter.fail(Failure::Refused(Refusal::LeaderLost));
-    }
+        group.hold();
+        let commands: Vec<_> = (0..count).map(|_| process.submit(b"innocent")).collect();
+        process.0.send();
+        wait_until(|| group.held_len() == commands.len());
+        for proposal in group.take_held() {
+            proposal.waiter.fail(Failure::Refused(Refusal::LeaderLost));
+        }
 
-    for (command, ticket) in commands {
-        ticket.wait().unwrap();
-        command.reply().unwrap();
+        for (command, ticket) in commands {
+            ticket.wait().unwrap();
+            command.reply().unwrap();
+        }
+        assert!(group.proposals.load(Ordering::Relaxed) < 10 + count / 25, "{count}");
     }
-    assert!(group.proposals.load(Ordering::Relaxed) < 50);
 }
 
 #[test]
@@ -210,18 +212,20 @@ fn a_committed_write_is_resolved_while_a_later_one_waits_for_a_key_lock() {
 }
 
 #[test]
-fn a_fatal_command_in_a_large_window_is_abandoned_alone() {
-    let group = Group::open(&SimulatedDisk::new(1));
-    let process = group.start_process(1);
-    process.execute(b"first");
+fn a_fatal_command_among_many_is_abandoned_alone() {
+    for count in [600, 40] {
+        let group = Group::open(&SimulatedDisk::new(1));
+        let process = group.start_process(1);
+        process.execute(b"first");
 
-    let text = |position| if position == 300 { &b"fatal"[..] } else { b"innocent" };
-    let commands: Vec<_> = (0..600).map(|position| process.submit(text(position))).collect();
-    for (position, (command, ticket)) in commands.into_iter().enumerate() {
-        ticket.wait().unwrap();
-        assert_eq!(command.reply().is_err(), position == 300);
+        let text = |position| if position == count / 2 { &b"fatal"[..] } else { b"innocent" };
+        let commands: Vec<_> = (0..count).map(|position| process.submit(text(position))).collect();
+        for (position, (command, ticket)) in commands.into_iter().enumerate() {
+            ticket.wait().unwrap();
+            assert_eq!(command.reply().is_err(), position == count / 2);
+        }
+        assert!(group.deaths.load(Ordering::Relaxed) <= 3);
     }
-    assert!(group.deaths.load(Ordering::Relaxed) <= 3);
 }
 
 #[test]

@@ -322,7 +322,11 @@ fn the_canaries_of_commands_are_caught() {
         return;
     }
 
-    let canaries: [(&str, fn()); 9] = [
+    let canaries: [(&str, fn()); 10] = [
+        (
+            "library/lost-commands-repeated-singly",
+            in_flight::many_commands_are_not_repeated_one_at_a_time_after_a_lost_leader,
+        ),
         (
             "library/erasure-keeps-replies",
             an_erasure_deletes_the_replies_to_idle_and_dead_processes,
