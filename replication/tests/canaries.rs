@@ -466,6 +466,7 @@ const CANARIES: &[(&str, u64, Checker)] = &[
     ("group/slow-stores-take-turns", 1, |_| {
         assert_eq!(slow_disks::write_without_flushes(&[1, 2, 3]), []);
     }),
+    ("group/stopping-nodes-take-turns", 1, |_| member_rules::resign_together()),
     ("group/held-write-unknown", 1, |_| slow_disks::hold_a_write_on_hung_disks()),
     ("group/slow-disk-not-announced", 1, |_| slow_disks::wait_for_the_vote_of_a_slow_node()),
     ("raft/stalled-entries-kept", 1, full_disks::a_stalled_follower_learns_of_a_new_leader),

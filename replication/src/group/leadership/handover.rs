@@ -5,16 +5,18 @@
 //!
 //! | Situation | Rule |
 //! |---|---|
-//! | The node is about to stop. | The member starts one transfer each time that it becomes the leader. |
+//! | The node is about to stop. | Each time that the member leads, it hands over to a voter that it has not tried yet. |
 //! | The member is stopping. | It closes once it has a successor and its writes have outcomes, or at a deadline. |
 //! | The node is leaving the cluster. | The member refuses writes instead of forwarding them. |
 //! | The member was deposed. | It checks that the new leader hears it, and has the connection replaced if not. |
+
+use std::collections::BTreeSet;
 
 use strandline_disk::canary;
 
 use crate::cluster::ClusterMap;
 use crate::group::{GroupId, NodeId, Refusal};
-use crate::{RaftReplica, Status};
+use crate::{RaftReplica, ReplicaId, Status};
 
 /// A stopping member closes at the latest after `max(STOP_TIMEOUT_US_MIN, 2 * election timeout)`.
 const STOP_TIMEOUT_US_MIN: u64 = 500_000;
@@ -31,6 +33,8 @@ pub(in crate::group) struct Handover {
     has_resigned: bool,
     /// Whether the member has therefore started a transfer since it last was no leader.
     is_handing_over: bool,
+    /// The voters to which it has handed over.
+    tried: BTreeSet<ReplicaId>,
     stop: Option<Stop>,
     /// Whether this replica is next to be removed from its group.
     is_next_to_leave: bool,
@@ -89,6 +93,7 @@ impl Handover {
             election_us,
             has_resigned: false,
             is_handing_over: false,
+            tried: BTreeSet::new(),
             stop: None,
             is_next_to_leave: false,
             is_node_leaving: false,
@@ -108,13 +113,28 @@ impl Handover {
         self.has_resigned = true;
     }
 
-    /// Returns whether this leader must start a transfer now. A transfer holds up writes, so it is
+    /// Returns the voter to which this leader must hand over now. A transfer holds up writes, so it is
     /// tried only once each time that a resigned member leads, and once for the shutdown.
-    pub(super) fn take_due_transfer(&mut self) -> bool {
-        let is_resigning = self.has_resigned && !std::mem::replace(&mut self.is_handing_over, true);
+    pub(super) fn take_due_transfer(
+        &mut self,
+        successor: ReplicaId,
+        status: &Status,
+    ) -> Option<ReplicaId> {
         let stop = self.stop.as_mut();
-        stop.is_some_and(|stop| !std::mem::replace(&mut stop.has_asked_successor, true))
-            || is_resigning
+        let is_last =
+            stop.is_some_and(|stop| !std::mem::replace(&mut stop.has_asked_successor, true));
+        if !is_last && (!self.has_resigned || self.is_handing_over) {
+            return None;
+        }
+
+        // A voter from which the leadership has come back is probably stopping too.
+        let is_new = |id| !self.tried.contains(&id) || canary!("group/stopping-nodes-take-turns");
+        let other = || Some(status.successor_among(|peer| is_new(peer.id))?.id);
+        let to = Some(successor).filter(|id| is_new(*id)).or_else(other);
+        let to = to.or(is_last.then_some(successor))?;
+        self.is_handing_over = self.has_resigned;
+        self.tried.insert(to);
+        Some(to)
     }
 
     /// Starts the shutdown, unless it has started.

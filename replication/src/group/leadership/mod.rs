@@ -117,7 +117,9 @@ impl Leadership {
 
         let transfer = if let Some(to) = self.requested.take() {
             (to, Reason::Operator)
-        } else if let Some(to) = successor.filter(|_| self.handover.take_due_transfer()) {
+        } else if let Some(to) =
+            successor.and_then(|id| self.handover.take_due_transfer(id, facts.status))
+        {
             (to, Reason::Stopping)
         } else if facts.is_transferring {
             return None;

@@ -135,3 +135,14 @@ pub fn write_on_a_leaving_node() {
     groups.propose(3, &[b"late"]);
     assert_eq!(groups.outcome(0), Some(Err(Failure::Refused(Refusal::Leaving))));
 }
+
+/// All nodes resign at once. Each may try each of the others, and then the leadership rests.
+pub fn resign_together() {
+    let mut groups = start();
+    groups.transfers.clear();
+    for id in 1..=3 {
+        groups.step(id, Input::Resign);
+    }
+    groups.rounds(100);
+    assert!(groups.transfers.len() <= 6 && groups.leader().is_some(), "{:?}", groups.transfers);
+}

@@ -21,6 +21,12 @@ fn a_leader_closes_only_when_it_has_a_successor() {
     member_rules::stop_a_leader();
 }
 
+/// Regression: they passed it around until they closed.
+#[test]
+fn nodes_that_stop_together_let_the_leadership_rest() {
+    member_rules::resign_together();
+}
+
 #[test]
 fn a_node_that_leaves_the_cluster_refuses_writes() {
     member_rules::write_on_a_leaving_node();
