@@ -91,11 +91,8 @@ impl HostThread {
             sweep_pause: SWEEP_PAUSE_MIN,
             comparisons: Comparisons::default(),
             recoveries: BTreeMap::new(),
-            last_maps: BTreeMap::new(),
         };
 
-        // A newer map may have arrived since the node has started.
-        host.note_groups(node.inner.network.control.first_map());
         let mut errors = host.review(node);
         // One damaged group must not keep the others down. If all fail, the cause is common to
         // them.
@@ -131,8 +128,6 @@ struct Host {
     comparisons: Comparisons,
     /// For each stored group, the recoveries in the last map that has placed it on this node.
     recoveries: BTreeMap<GroupId, RecoveryHistory>,
-    /// For each group that exists or is stored here, the last map that has had it.
-    last_maps: BTreeMap<GroupId, Arc<ClusterMap>>,
 }
 
 #[derive(Default)]
@@ -174,10 +169,6 @@ impl Host {
         let Some(map) = node.map() else { return Vec::new() };
 
         let is_new_map = self.swept_version.replace(map.version) != Some(map.version);
-        if is_new_map {
-            self.note_groups(&map);
-        }
-
         let is_retry_due = self.sweep_again_at.is_some_and(|at| at <= Instant::now());
         // Delete before opening, because a new replica may need the space of a removed one.
         if is_new_map || has_answers || is_retry_due {
@@ -193,10 +184,6 @@ impl Host {
 
         let hosted = map.groups.keys().filter(|id| map.hosts(**id, node.id()));
         hosted.filter_map(|id| Some((*id, self.keep_open(node, &map, *id).err()?))).collect()
-    }
-
-    fn note_groups(&mut self, map: &Arc<ClusterMap>) {
-        self.last_maps.extend(map.groups.keys().map(|id| (*id, map.clone())));
     }
 
     /// Opens, reopens or replaces one replica that `map` places on this node.
@@ -269,8 +256,6 @@ impl Host {
         let mut stored: BTreeSet<GroupId> = self.replicas.keys().copied().collect();
         stored.extend(listed.unwrap_or_default());
         self.recoveries.retain(|id, _| stored.contains(id));
-        self.last_maps
-            .retain(|id, _| !has_succeeded || stored.contains(id) || map.groups.contains_key(id));
 
         let is_staying = map.nodes.get(&node.id()).is_some_and(|own| !own.is_draining);
         let mut unconfirmed = stored.len();
@@ -306,7 +291,7 @@ impl Host {
             let comparison = if map.groups.contains_key(&id) {
                 self.compare(node, map, id)
             } else {
-                Ok(self.judge_deleted_group(map, id, has_missed_recovery))
+                Ok(self.judge_deleted_group(node, map, id, is_staying, has_missed_recovery))
             };
             match comparison {
                 // The replica may have found a conflict itself while it was being closed.
@@ -369,13 +354,17 @@ impl Host {
     /// or the result for another replica can be a reason to keep it.
     fn judge_deleted_group(
         &self,
+        node: &Node,
         map: &ClusterMap,
         id: GroupId,
+        is_staying: bool,
         has_missed_recovery: bool,
     ) -> Comparison {
         let known = self.recoveries.get(&id).copied().unwrap_or_default();
-        let has_missed_end =
-            self.last_maps.get(&id).is_some_and(|last| was_dissolved_unseen(id, last, map));
+
+        // A node that stays acts on a map at once, so a replica that an earlier process has left
+        // shows a crash in between. A node that leaves keeps all its replicas in any case.
+        let has_missed_end = !node.inner.network.control.has_seen_end_of(id).unwrap_or(!is_staying);
         if has_missed_end || has_missed_recovery || known != map.history() {
             Comparison::Unverifiable
         } else if self.comparisons.is_pending() {
@@ -384,20 +373,6 @@ impl Host {
             Comparison::Covered
         }
     }
-}
-
-/// Whether `group`, which `map` lacks, was still in use in `last`, and its database lives on.
-fn was_dissolved_unseen(group: GroupId, last: &ClusterMap, map: &ClusterMap) -> bool {
-    let name = &last.groups[&group].database;
-    let database = &last.databases[name];
-
-    // The deletion can follow the last move so closely that a running node skips the map between.
-    let moves = database.moves.iter().filter(|intent| intent.from == group);
-    let leaving: usize = moves.map(|intent| intent.slots.len()).sum();
-    let was_in_use = database.slots.slots_of(group).len() > leaving;
-
-    // The name alone could be that of a new database.
-    was_in_use && last.groups_of(name).any(|(id, _)| map.groups.contains_key(&id))
 }
 
 /// Whether the replica was created by a later version than `map`. A node that has lost its copy of

@@ -104,6 +104,30 @@ fn a_failed_deletion_is_retried_without_a_new_map() {
     node.close().unwrap();
 }
 
+/// Regression: the next process knew nothing of the group, and deleted its replica.
+#[test]
+fn a_replica_whose_group_has_ended_just_before_a_crash_is_set_aside() {
+    let cluster = Cluster::new(1);
+    let node = cluster.open(1);
+    let group = node.named_group("orders", cluster.options.clone(), Counter).unwrap();
+    group.put("key", b"value").unwrap();
+    group.close().unwrap();
+
+    // The node saves the map without the group, but does not act on it.
+    let change = DatabaseChange::Drop { name: "orders".into(), last_group: group.id().0 };
+    block_on(node.change_map(MapChange::Database(change))).unwrap();
+    let dir = group.id().dir(node.dir());
+    drop(group);
+    node.close().unwrap();
+    drop(node);
+
+    let node = cluster.open(1);
+    node.host_groups(cluster.options.clone(), |_, _| hosted(Counter)).unwrap();
+    wait_until(|| !dir.exists());
+    assert!(dir.with_extension("aside-1").exists());
+    node.close().unwrap();
+}
+
 /// Fails on every command: with a panic if the command says so, and otherwise with an error.
 fn fail(command: &[u8]) -> Result<(), StorageError> {
     assert_ne!(command, b"panic");

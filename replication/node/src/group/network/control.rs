@@ -27,7 +27,7 @@ use strandline_replication::cluster::{
     ChangeError, ClusterMap, ControlEffects, ControlInput, Controller, DirectoryId, Health,
     LAYOUT_LEN_MAX, Liveness, MapChange, MapError, RoundTrips,
 };
-use strandline_replication::group::NodeList;
+use strandline_replication::group::{GroupId, NodeList};
 use tokio::sync::{oneshot, watch};
 
 use super::{Mailboxes, Network};
@@ -113,8 +113,8 @@ pub(crate) struct Control {
     directory: DirectoryId,
     /// Why the node has stopped serving.
     fenced: OnceLock<String>,
-    /// The map with which the node has started.
-    first_map: Arc<ClusterMap>,
+    /// See [`has_seen_end_of`](Self::has_seen_end_of).
+    ended_groups: Mutex<BTreeMap<GroupId, bool>>,
     /// `None` once the node is fenced.
     map: watch::Sender<Option<Arc<ClusterMap>>>,
     liveness: watch::Sender<Arc<Liveness>>,
@@ -138,7 +138,7 @@ impl Control {
             is_authenticated,
             directory: controller.directory(),
             fenced: OnceLock::new(),
-            first_map: controller.map().clone(),
+            ended_groups: Mutex::default(),
             map: watch::Sender::new(Some(controller.map().clone())),
             liveness: watch::Sender::default(),
             round_trips: Mutex::default(),
@@ -281,8 +281,10 @@ impl Control {
         self.map.borrow().clone()
     }
 
-    pub(crate) fn first_map(&self) -> &Arc<ClusterMap> {
-        &self.first_map
+    /// Whether this node has seen a deleted group hand over its slots, or lose its database. It is
+    /// `None` if the group was gone before this process started.
+    pub(crate) fn has_seen_end_of(&self, group: GroupId) -> Option<bool> {
+        lock(&self.ended_groups).get(&group).copied()
     }
 
     pub(crate) fn watch_map(&self) -> watch::Receiver<Option<Arc<ClusterMap>>> {
@@ -512,6 +514,10 @@ impl ControlDriver {
         if let Some(published) = self.control.map() {
             assert_eq!(published.cluster, map.cluster, "a node never changes its cluster");
             assert!(published.version <= map.version, "the cluster map must not go back");
+            let deleted = published.groups.keys().filter(|id| !map.groups.contains_key(id));
+            let ended = deleted.map(|id| (*id, !was_dissolved_unseen(*id, &published, &map)));
+            lock(&self.control.ended_groups).extend(ended);
+
             if published.formats.active < map.formats.active {
                 tracing::info!(
                     from = published.formats.active.0,
@@ -567,4 +573,18 @@ impl ControlDriver {
             }
         }
     }
+}
+
+/// Whether `group`, which `map` lacks, was still in use in `last`, and its database lives on.
+fn was_dissolved_unseen(group: GroupId, last: &ClusterMap, map: &ClusterMap) -> bool {
+    let name = &last.groups[&group].database;
+    let database = &last.databases[name];
+
+    // The deletion can follow the last move so closely that a running node skips the map between.
+    let moves = database.moves.iter().filter(|intent| intent.from == group);
+    let leaving: usize = moves.map(|intent| intent.slots.len()).sum();
+    let was_in_use = database.slots.slots_of(group).len() > leaving;
+
+    // The name alone could be that of a new database.
+    was_in_use && last.groups_of(name).any(|(id, _)| map.groups.contains_key(&id))
 }
