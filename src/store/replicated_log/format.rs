@@ -223,6 +223,8 @@ impl<'a> Body<'a> {
                 out.extend_from_slice(bytes);
             }
             Body::Result { outcome, detail, batch } => {
+                // A result is usually longer than the command for which its entry was allocated.
+                out.reserve_exact(2 + size_of::<u32>() + detail.len() + batch.len());
                 out.extend_from_slice(&[TAG_RESULT, *outcome as u8]);
                 put_bytes(out, detail);
                 out.extend_from_slice(batch);

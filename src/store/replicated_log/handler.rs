@@ -247,14 +247,15 @@ impl RequestHandler {
         changes.put_command_end(batch)?;
 
         let is_faulty = canary!("library/recent-deletions-ignored");
-        let ops = engine::Batch::decode(batch).flatten();
-        let write_set =
-            WriteSet::of_ops(ops.filter(|op| !(is_faulty && op.kind == OpKind::Delete)));
+        let write_set = || {
+            let ops = engine::Batch::decode(batch).flatten();
+            WriteSet::of_ops(ops.filter(|op| !(is_faulty && op.kind == OpKind::Delete)))
+        };
 
         // If a command has changed keys that a retried transaction has claimed, later commands must
         // wait for that transaction (see `key_locks`).
-        if command_reply.is_some() {
-            self.state.key_locks.contest(&write_set);
+        if command_reply.is_some() && self.state.key_locks.has_requests() {
+            self.state.key_locks.contest(&write_set());
         }
 
         // Every change must be recorded here. A later proof would otherwise pass without being
@@ -282,13 +283,13 @@ impl RequestHandler {
                 if !changes.has_keyspace(keyspace) {
                     return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
                 }
-                lock(&self.state.recent).record(WriteSet::of_keyspace(keyspace));
+                lock(&self.state.recent).record(|| WriteSet::of_keyspace(keyspace));
             }
             KeyspaceCommand::Ingest(ingest) => {
                 if let Some(keyspace) = ingest.keyspaces().find(|id| !changes.has_keyspace(*id)) {
                     return Ok((Outcome::NoKeyspace, keyspace.0.to_le_bytes().into()));
                 }
-                lock(&self.state.recent).record(WriteSet::of_ops(ingest.ranges()));
+                lock(&self.state.recent).record(|| WriteSet::of_ops(ingest.ranges()));
             }
             KeyspaceCommand::Rename(renaming) => {
                 if !renaming.is_possible(|name| changes.find_keyspace(name)) {

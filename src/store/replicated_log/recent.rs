@@ -6,7 +6,7 @@
 //! replica need not compute it. That keeps a long scan from delaying the writes behind it.
 //!
 //! This is only an optimisation. A replica that has just restarted knows no recent writes, computes
-//! all hashes, and reaches the same decision.
+//! all hashes, and reaches the same decision. So a store without transactions records nothing.
 
 use std::collections::VecDeque;
 
@@ -22,11 +22,16 @@ const SIZE_MAX: usize = 16 << 20;
 /// Hashing a part of a proof again usually takes less time than comparing it with this many writes.
 const WRITES_PER_PART: usize = 1024;
 
+/// Recording stops once no transaction has asked for this many entries, until the next one does.
+const UNUSED_ENTRIES_MAX: u64 = 1 << 14;
+
 #[derive(Default)]
 pub(crate) struct RecentWrites {
     /// Every write after this index is in `writes`. It is `None` before the first entry.
     complete_after: Option<Index>,
     last: Index,
+    /// The last entry when a transaction last asked.
+    used: Index,
     writes: VecDeque<(Index, WriteSet)>,
     size: usize,
 }
@@ -36,14 +41,23 @@ impl RecentWrites {
     pub(crate) fn begin_entry(&mut self, index: Index) {
         // If the log is applied again from an earlier index, the recorded writes lie in the future.
         if self.complete_after.is_none() || index <= self.last {
-            *self = Self { complete_after: Some(Index(index.0 - 1)), ..Self::default() };
+            *self =
+                Self { complete_after: Some(Index(index.0 - 1)), used: index, ..Self::default() };
         }
         self.last = index;
     }
 
     /// Records the keys that the current entry writes.
-    pub(crate) fn record(&mut self, write_set: WriteSet) {
+    pub(crate) fn record(&mut self, write_set: impl FnOnce() -> WriteSet) {
         assert!(self.complete_after.is_some(), "a write belongs to an entry that has begun");
+        if self.last.0 > self.used.0 + UNUSED_ENTRIES_MAX {
+            self.writes = VecDeque::new();
+            self.size = 0;
+            self.complete_after = Some(self.last);
+            return;
+        }
+
+        let write_set = write_set();
         self.size += write_set.size();
         self.writes.push_back((self.last, write_set));
 
@@ -57,7 +71,8 @@ impl RecentWrites {
 
     /// Returns for each range of a proof whether a later entry has written to it, unless that is
     /// unknown, or reading the ranges again is faster.
-    pub(crate) fn written(&self, proof: &Proof) -> Option<Vec<bool>> {
+    pub(crate) fn written(&mut self, proof: &Proof) -> Option<Vec<bool>> {
+        self.used = self.last;
         if proof.at < self.complete_after? && !canary!("library/recent-writes-trusted-too-far") {
             return None;
         }
@@ -75,5 +90,33 @@ impl RecentWrites {
             written[positions].fill(true);
         }
         Some(written)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_engine::KeyspaceId;
+
+    use super::*;
+
+    #[test]
+    fn a_write_that_was_not_recorded_makes_an_earlier_proof_unknown() {
+        let mut recent = RecentWrites::default();
+        let last = 2 * UNUSED_ENTRIES_MAX;
+        let write = |recent: &mut RecentWrites, index| {
+            recent.begin_entry(Index(index));
+            recent.record(|| WriteSet::of_keyspace(KeyspaceId::DEFAULT));
+        };
+        for index in 1..=last {
+            write(&mut recent, index);
+        }
+        assert!(recent.writes.is_empty());
+
+        let proof = |at: u64| Proof::decode(&at.to_le_bytes()).unwrap();
+        assert!(
+            recent.written(&proof(last - 1)).is_none() && recent.written(&proof(last)).is_some()
+        );
+        write(&mut recent, last + 1);
+        assert_eq!(recent.writes.len(), 1);
     }
 }

@@ -191,6 +191,12 @@ impl KeyLocks {
         earlier.any(|request| request.claim.reads.intersects(write_set))
     }
 
+    /// Returns whether any lock is held or requested.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn has_requests(&self) -> bool {
+        self.len.load(Ordering::Acquire) > 0
+    }
+
     /// Marks as contested the requests that have claimed to read a key that a command has written.
     pub(crate) fn contest(&self, write_set: &WriteSet) {
         if self.len.load(Ordering::Acquire) > 0 {
