@@ -111,6 +111,8 @@ pub struct Counters {
     pub reads: u64,
     /// Bytes returned by reads.
     pub bytes_read: u64,
+    /// Writes that are not durable by themselves.
+    pub writes: u64,
     /// File syncs, including [write-backs](crate::File::write_back).
     pub syncs: u64,
     /// Directory syncs.
@@ -184,6 +186,7 @@ impl Operation {
     pub(super) fn count(self, counters: &mut Counters) {
         counters.operations += 1;
         counters.reads += u64::from(self == Operation::Read);
+        counters.writes += u64::from(self == Operation::Write);
         counters.syncs += u64::from(self == Operation::Sync);
         counters.directory_syncs += u64::from(self == Operation::SyncDirectory);
         counters.durable_writes += u64::from(self == Operation::DurableWrite);

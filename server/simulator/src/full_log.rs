@@ -91,7 +91,7 @@ impl Scenario for FullLog {
         }
 
         world.settle(World::unsettled)?;
-        world.check_states()
+        world.check_states(&world.state.acknowledged)
     }
 
     fn handle(world: &mut World, _: Write) -> CheckResult {
@@ -218,10 +218,6 @@ impl World {
         Ok(())
     }
 
-    fn run_for(&mut self, duration: u64) -> CheckResult {
-        self.run_until(self.queue.now().after(duration))
-    }
-
     /// Runs until the goal is reached, and reports `failure` if that takes too long.
     fn await_goal(&mut self, failure: &str, is_reached: impl Fn(&Self) -> bool) -> CheckResult {
         let deadline = self.queue.now().after(STAGE_MAX);
@@ -238,6 +234,14 @@ impl World {
             !node.is_up() || node.lifetime != lifetime
         })
     }
+}
+
+/// The steps that the scenarios with one group of plain writes share.
+#[ext(PlainWrites)]
+pub(crate) impl<S: Scenario<Address = ReplicaId>> strandline_simulation::driver::World<S> {
+    fn run_for(&mut self, duration: u64) -> CheckResult {
+        self.run_until(self.queue.now().after(duration))
+    }
 
     fn current_leader(&self) -> Option<Status> {
         let statuses = self.nodes.values().filter_map(Node::status);
@@ -251,13 +255,14 @@ impl World {
             self.process(*node).is_none_or(|process| process.engine().applied() != leader.last)
         };
 
-        let node = NODES.into_iter().find(lags)?;
+        let node = self.ids().into_iter().find(lags)?;
         Some(format!("replica {node} does not catch up: {:?}", self.nodes[&node].status()))
     }
 
-    fn check_states(&self) -> CheckResult {
+    /// Checks that the states are equal, and have a key for each `acknowledged` token.
+    fn check_states(&self, acknowledged: &[u64]) -> CheckResult {
         let mut digests = BTreeSet::new();
-        for node in NODES {
+        for node in self.ids() {
             let db = self.process(node).expect("the cluster has settled").engine();
             let unreadable = |error: strandline_engine::Error| {
                 let reason = format!("replica {node} cannot read its state: {error}");
@@ -265,7 +270,7 @@ impl World {
             };
 
             digests.insert(db.digest().map_err(unreadable)?);
-            for token in &self.state.acknowledged {
+            for token in acknowledged {
                 let found =
                     db.get(KeyspaceId::DEFAULT, &token.to_le_bytes()).map_err(unreadable)?;
                 ensure!(found.is_some(), Durability, "replica {node} lacks write {token}");

@@ -17,6 +17,7 @@
 //! | [`library`] | commands and transactions in the library's replicated store |
 //! | [`forming`] | founding and joining a cluster |
 //! | [`full_log`] | a follower whose log is full |
+//! | [`limping`] | disks that are slow to read, to write tables or to change their directories |
 //! | [`rollback`] | a disk that is rolled back, so that two histories arise |
 //! | [`runner`] | running many seeds, minimizing failures, and canaries |
 //!
@@ -32,6 +33,7 @@
 pub mod forming;
 pub mod full_log;
 pub mod library;
+pub mod limping;
 pub mod profiles;
 mod redis;
 pub mod rollback;

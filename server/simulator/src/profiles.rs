@@ -51,6 +51,9 @@ pub const FORMING: &str = "forming";
 /// The name of the profile that simulates a follower whose log is full.
 pub const FULL_LOG: &str = "full-log";
 
+/// The name of the profile that checks the rate of writes beside a slow disk.
+pub const LIMPING: &str = "limping";
+
 /// The name of the profile in which a node forgets the changes of the users.
 pub const USERS: &str = "users";
 
@@ -522,6 +525,16 @@ pub const ALL: &[Profile] = &[
         others: Off,
         biases: &[(Free, SHORT_RUN_FAULTS), (Free, &[Kills, Campaigns, SlowApply, Witnesses])],
         shape: |shape| short_run(shape, if shape.replicas < 5 { 3 } else { 5 }),
+    },
+    Profile {
+        name: LIMPING,
+        about: "one disk or all are slow to read, to write tables or to change their directories",
+        others: Off,
+        biases: &[(On, &[Limping])],
+        shape: |shape| {
+            short_run(shape, if shape.replicas < 5 { 3 } else { 5 });
+            shape.memtable_size = 16 << 10;
+        },
     },
 ];
 

@@ -90,6 +90,12 @@ fn a_follower_with_a_full_log_does_its_part_and_catches_up() {
 }
 
 #[test]
+fn one_slow_disk_does_not_set_the_pace_of_its_group() {
+    let stats = run("limping", 1..7);
+    assert!(stats.fault_transfers > 0 && stats.acknowledged > 0, "{stats:?}");
+}
+
+#[test]
 fn a_rollback_is_reported_or_does_no_harm() {
     let stats = run("rollback", 1..13);
     assert!(stats.rollbacks > 0 && stats.fenced > 0 && stats.reads > 0, "{stats:?}");

@@ -20,7 +20,7 @@ use strandline_disk::simulated::{Fault, SimulatedDisk};
 use strandline_replication::group::{GroupMember, Input, NodeId};
 use strandline_replication::{Error, ReplicaId, Result};
 
-use super::node::{COST, DIR, Node, Process};
+use super::node::{COST, DIR, Limp, Node, Process};
 use super::options::{group_config, options};
 use super::{Address, DriverEvent, ProcessEvent, Scenario, World};
 use crate::world::network::{LinkFaults, Partition};
@@ -309,6 +309,7 @@ impl<S: Scenario> World<S> {
             node.set_full(false);
             node.latency = latency;
             node.hang = 0;
+            node.limp = Limp::default();
             node.cost = COST;
             self.wake_at(id, Time(0));
             self.start_after(id, MILLISECOND);

@@ -228,6 +228,8 @@ pub enum ProcessEvent<E> {
     DiskRuns,
     /// The result of that task reaches the replica.
     DiskReports,
+    /// The oldest load of the executor has read its data.
+    LoadRuns,
 }
 
 impl<A, E> From<E> for DriverEvent<A, E> {
@@ -411,6 +413,7 @@ impl<S: Scenario> World<S> {
             ProcessEvent::ApplyReports => self.report_apply(id),
             ProcessEvent::DiskRuns => self.run_disk_task(id),
             ProcessEvent::DiskReports => self.report_disk_task(id),
+            ProcessEvent::LoadRuns => self.run_load(id),
         }
     }
 

@@ -18,20 +18,24 @@ use strandline_disk::simulated::{Fault, Random, SimulatedDisk};
 use strandline_disk::{Disk, canary};
 use strandline_engine::{Engine, Index};
 use strandline_replication::group::{
-    Completion, Effects, GroupMember, Input, NodeId, Now, PeerMessage, Round,
+    Completion, Effects, GroupMember, Input, Load, NodeId, Now, PeerMessage, Round,
 };
 use strandline_replication::{Error, RaftReplica, ReplicaId, Result, Status};
 
 use super::threads::{ApplyThread, DiskThread};
 use super::{Address, Queued, Scenario};
 use crate::world::swarm::Swarm;
-use crate::world::time::{Clock, Time};
+use crate::world::time::{Clock, SECOND, Time};
 
 /// The replica's directory on its disk.
 pub const DIR: &str = "/replica";
 
 /// The processing time per event on a healthy node, in microseconds.
 pub const COST: u64 = 20;
+
+/// The most time that a [`Limp`] adds to one task. That time is fixed when the task starts, so it
+/// would otherwise outlast the end of the fault by minutes.
+const LIMP_MAX: u64 = 5 * SECOND;
 
 /// Returns the id under which the simulation knows the node of `replica`. A replica id is a node id
 /// and a generation, which changes when the disk is replaced. This id has generation 0.
@@ -71,6 +75,40 @@ impl Health {
     }
 }
 
+/// The microseconds that each operation of one kind takes on a disk whose WAL still syncs quickly.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Limp {
+    read: u64,
+    /// A write outside the WAL, as that of a table.
+    write: u64,
+    /// A call that creates, opens, lists, renames or removes a file.
+    metadata: u64,
+}
+
+impl Limp {
+    /// Makes one kind of operation, chosen at random, take `time`.
+    pub fn random(random: &mut Random, time: u64) -> Self {
+        match random.below(3) {
+            0 => Self { read: time, ..Self::default() },
+            1 => Self { write: time, ..Self::default() },
+            _ => Self { metadata: time, ..Self::default() },
+        }
+    }
+
+    /// The time that a read takes.
+    pub fn read(self) -> u64 {
+        self.read
+    }
+
+    /// Returns the time that this adds to the operations between `before` and `after`.
+    pub(super) fn time(self, before: DiskUse, after: DiskUse) -> u64 {
+        let time = self.read * (after.reads - before.reads)
+            + self.write * (after.writes - before.writes)
+            + self.metadata * (after.metadata - before.metadata);
+        time.min(LIMP_MAX)
+    }
+}
+
 /// A machine with a disk and possibly a running replica.
 pub struct Node<S: Scenario> {
     /// The node's ID. Its replica gets IDs of later generations when the disk is replaced.
@@ -105,6 +143,8 @@ pub struct Node<S: Scenario> {
     pub latency: (u64, u64),
     /// An extra delay for the next durable write, in microseconds.
     pub hang: u64,
+    /// The operations outside the WAL that are slow.
+    pub limp: Limp,
     /// After the latest step: the replica id that is stored on the disk, and the higher of the
     /// durable and the applied index.
     pub on_disk: (ReplicaId, Index),
@@ -135,6 +175,8 @@ pub struct Process<S: Scenario> {
     pub(super) links: BTreeMap<NodeId, (usize, VecDeque<Time>)>,
     /// The executor's rounds that have run, but whose results have not reached the replica.
     pub(super) rounds: VecDeque<Round>,
+    /// The loads that wait for slow reads. The disk serves one at a time.
+    pub(super) loads: VecDeque<Load>,
     /// The completed proposals that the simulator has not read yet.
     pub(super) completions: Arc<Mutex<Vec<Completion>>>,
     /// The durable writes whose completion is already scheduled.
@@ -157,6 +199,7 @@ impl<S: Scenario> Process<S> {
             disk_thread: DiskThread::default(),
             links: BTreeMap::new(),
             rounds: VecDeque::new(),
+            loads: VecDeque::new(),
             completions: Arc::default(),
             scheduled: BTreeSet::new(),
             rewrites: 0,
@@ -200,6 +243,7 @@ impl<S: Scenario> Node<S> {
             cost: COST,
             latency: swarm.shape.write_latency,
             hang: 0,
+            limp: Limp::default(),
             on_disk: (id.host(), Index(0)),
             random,
         }
@@ -330,7 +374,7 @@ impl<S: Scenario> Node<S> {
     /// Returns the replica's error. The process has ended either way.
     pub fn close(&mut self) -> Result<()> {
         let Some(process) = self.process.take() else { return Ok(()) };
-        drop((process.apply_thread, process.disk_thread));
+        drop((process.apply_thread, process.disk_thread, process.loads));
         let closed = process.group.close();
         self.disk.kill();
         self.forget();
@@ -381,9 +425,14 @@ impl<S: Scenario> Node<S> {
     /// Counts the disk's operations so far.
     pub fn disk_use(&self) -> DiskUse {
         let counters = self.disk.counters();
+        let syncs = counters.syncs + counters.directory_syncs;
+        let of_data = counters.reads + counters.writes + counters.durable_writes + syncs;
         DiskUse {
             operations: self.disk.operations(),
-            syncs: counters.syncs + counters.directory_syncs,
+            syncs,
+            reads: counters.reads,
+            writes: counters.writes,
+            metadata: counters.operations - of_data,
         }
     }
 }
@@ -393,6 +442,9 @@ impl<S: Scenario> Node<S> {
 pub struct DiskUse {
     pub(super) operations: u64,
     pub(super) syncs: u64,
+    reads: u64,
+    writes: u64,
+    metadata: u64,
 }
 
 fn new_disk(seed: u64, has_hard_links: bool) -> Arc<SimulatedDisk> {

@@ -170,7 +170,7 @@ impl<S: Scenario> World<S> {
             return Ok(());
         };
         let now = self.queue.now();
-        let delays_apply = self.delays_apply();
+        let delays_apply = self.delays_apply() || self.nodes[&id].limp.read() > 0;
         let mut effects = Effects::default();
 
         let node = self.node(id);

@@ -66,7 +66,8 @@ impl<S: Scenario> World<S> {
         let blocked = (0..others).filter(|_| is_exposed && self.random.chance(BLOCKING_CHANCE));
         let waits = syncs + blocked.count() as u64;
         let hang = if waits > 0 { std::mem::take(&mut self.node(id).hang) } else { 0 };
-        hang + (0..waits).map(|_| 50 + self.random.below(slow + 100)).sum::<u64>()
+        let limp = self.nodes[&id].limp.time(before, after);
+        hang + limp + (0..waits).map(|_| 50 + self.random.below(slow + 100)).sum::<u64>()
     }
 
     /// Hands tasks to the node's disk thread.
@@ -122,7 +123,7 @@ impl<S: Scenario> World<S> {
     fn schedule_apply(&mut self, id: S::Address, after: u64, event: ProcessEvent<S::Event>) {
         let longest = self.swarm.scaled(FaultClass::SlowApply, 20 * MILLISECOND, 2 * SECOND);
         let is_long = self.has_faults && self.random.chance(LONG_DELAY_CHANCE);
-        let delay = self.random.below(if is_long { longest } else { MILLISECOND });
+        let delay = self.random.below(if is_long && longest > 0 { longest } else { MILLISECOND });
         self.schedule_in(id, after + delay, event);
     }
 
@@ -189,15 +190,36 @@ impl<S: Scenario> World<S> {
     /// Runs all rounds that can run.
     fn run_rounds(&mut self, id: S::Address) {
         let now = self.nodes[&id].now(self.queue.now());
-        let Some(Process { group, rounds, .. }) = self.process_mut(id) else { return };
+        let read_time = self.nodes[&id].limp.read();
+        let Some(Process { group, rounds, loads, .. }) = self.process_mut(id) else { return };
+        let was_idle = loads.is_empty();
         let Some(execution) = group.execution() else { return };
-        let mut emit = |round, loads: Vec<Load>| {
+        let mut emit = |round, new: Vec<Load>| {
             rounds.push_back(round);
-            for load in loads {
-                load.run();
+            for load in new {
+                if read_time > 0 { loads.push_back(load) } else { load.run() }
             }
         };
         while execution.run(group.replica().engine(), &|| now, false, &mut emit) {}
+
+        if was_idle && !loads.is_empty() {
+            self.schedule_in(id, read_time, ProcessEvent::LoadRuns);
+        }
+    }
+
+    /// Runs the oldest load, which has waited for a slow read.
+    pub(super) fn run_load(&mut self, id: S::Address) -> CheckResult {
+        let read_time = self.nodes[&id].limp.read();
+        let loads = &mut self.process_mut(id).expect("the replica runs").loads;
+        loads.pop_front().expect("a load is queued").run();
+        if !loads.is_empty() {
+            self.schedule_in(id, read_time, ProcessEvent::LoadRuns);
+        }
+
+        if self.nodes[&id].disk.is_down() {
+            return self.dies(id, "in a load");
+        }
+        self.step(id, Input::Flush)
     }
 
     /// Runs one step of background work (flush, compaction or segment preallocation).

@@ -146,6 +146,8 @@ classes! {
     LostWrites "lost-writes",
     /// One file of a node, or its whole log, is replaced by an older copy of itself.
     OutdatedFiles "outdated-files",
+    /// The reads, the writes of tables or the metadata calls are slow, on one disk or on all.
+    Limping "limping",
 }
 
 impl FaultClass {

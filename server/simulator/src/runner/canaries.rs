@@ -198,6 +198,8 @@ pub const CANARIES: &[Canary] = &[
     canary("library/unfollowed-request-not-awaited").within(200, "library").by(&[Transactions]),
     canary("library/repeated-request-followed").within(400, "library").by(&[Transactions]),
     canary("library/command-reads-conflicting-write").within(100, "library").by(&[Transactions]),
+    canary("group/slow-store-keeps-leading").within(20, "limping").by(&[Liveness]),
+    canary("group/slow-stores-take-turns").within(100, "limping").by(&[Liveness]),
     canary("raft/stalled-entries-kept").within(20, "full-log").by(&[Liveness]),
     canary("raft/stalled-follower-silent").within(20, "full-log").by(&[Liveness]),
     canary("raft/stalled-follower-ignores-snapshot").within(20, "full-log").by(&[Liveness]),

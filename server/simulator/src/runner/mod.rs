@@ -19,6 +19,7 @@ use strandline_simulation::world::violation::{Checker, Violation};
 
 use crate::forming::Forming;
 use crate::full_log::FullLog;
+use crate::limping::Limping;
 use crate::profiles;
 use crate::rollback::Rollback;
 use crate::sharded::Sharded;
@@ -65,6 +66,7 @@ pub fn run(swarm: &Swarm, is_traced: bool) -> RunResult {
         profiles::LIBRARY | profiles::WINDOW => crate::library::run(swarm, is_traced),
         profiles::FORMING => driver::run(Forming::default(), swarm, is_traced),
         profiles::FULL_LOG => driver::run(FullLog::default(), swarm, is_traced),
+        profiles::LIMPING => driver::run(Limping::default(), swarm, is_traced),
         profiles::ROLLBACK => driver::run(Rollback::default(), swarm, is_traced),
         _ => driver::run(OneGroup::default(), swarm, is_traced),
     }));

@@ -11,7 +11,7 @@ use strandline_replication::group::{GroupId, Input, NodeId};
 use strandline_replication::{
     Event as ReplicaEvent, Participation, RecoveryStatus, ReplicaId, Role, Status,
 };
-use strandline_simulation::driver::node::{COST, Node, host};
+use strandline_simulation::driver::node::{COST, Limp, Node, host};
 use strandline_simulation::driver::{DriverEvent, SETTLES_WITHIN};
 use strandline_simulation::world::network::Partition;
 use strandline_simulation::world::swarm::FaultClass;
@@ -44,7 +44,7 @@ fn interval(class: FaultClass) -> Option<u64> {
         | Campaigns | Figure8 | Membership | LostLinks | StaleLeader | MapChanges | ModeChanges => {
             Some(2 * SECOND)
         }
-        OutdatedFiles => Some(3 * SECOND),
+        OutdatedFiles | Limping => Some(3 * SECOND),
         _ => None,
     }
 }
@@ -129,6 +129,7 @@ pub(crate) impl Simulation {
                 self.node(id).latency = (latency / 4, latency);
                 self.schedule_fault_end(class, id, 3 * SECOND);
             }
+            FaultClass::Limping => self.start_limping(id),
             FaultClass::HangingWrites => {
                 let hang = SECOND / 2 + self.stream(class).below(4 * SECOND);
                 self.node(id).hang = hang;
@@ -178,6 +179,18 @@ pub(crate) impl Simulation {
         Ok(())
     }
 
+    /// Slows one kind of operation down on the disk of `victim`, or sometimes on all disks.
+    fn start_limping(&mut self, victim: ReplicaId) {
+        let class = FaultClass::Limping;
+        let most = self.swarm.scaled(class, 20 * MILLISECOND, 400 * MILLISECOND);
+        let time = MILLISECOND + self.stream(class).below(most);
+        let limp = Limp::random(self.stream(class), time);
+        for id in if self.stream(class).chance(250) { self.ids() } else { vec![victim] } {
+            self.node(id).limp = limp;
+            self.schedule_fault_end(class, id, 4 * SECOND);
+        }
+    }
+
     /// Moves a wall clock forward or back by up to an hour, and often corrects it later.
     fn jump_clock(&mut self, victim: ReplicaId) {
         let class = FaultClass::ClockJumps;
@@ -202,6 +215,7 @@ pub(crate) impl Simulation {
         match class {
             FaultClass::FullDisks => self.node(id).set_full(false),
             FaultClass::SlowDisks => self.node(id).latency = self.swarm.shape.write_latency,
+            FaultClass::Limping => self.node(id).limp = Limp::default(),
             FaultClass::SlowNodes => self.node(id).cost = COST,
             FaultClass::ClockJumps => self.node(id).clock.correct(),
             FaultClass::LostWrites => self.lose_writes(id),
