@@ -71,7 +71,7 @@ pub fn assert_allowed(operation: &str) {
     );
 }
 
-/// Shows other threads whether one thread is in a [`read`]. That costs the reader no look at a clock.
+/// Shows other threads whether one thread is in a [`read`]. The reader needs no clock for it.
 #[derive(Clone, Debug, Default)]
 pub struct ReadWatch(Arc<AtomicU64>);
 

@@ -24,20 +24,22 @@ pub enum Input {
     Propose(Vec<Proposal>),
     /// A round that [`Execution::run`](super::Execution::run) has emitted.
     Round(Round),
-    /// Asks for a linearizable read. The answer appears in [`Effects::results`](super::Effects::results).
+    /// Asks for a linearizable read. The answer appears in
+    /// [`Effects::results`](super::Effects::results).
     Read {
         /// Identifies the request.
         token: u64,
     },
-    /// Asks which nodes have an entry on disk. The answer appears in [`Effects::copies`](super::Effects::copies), unless a
-    /// message is lost.
+    /// Asks which nodes have an entry on disk. The answer appears in
+    /// [`Effects::copies`](super::Effects::copies), unless a message is lost.
     Wait {
         /// Identifies the request.
         token: u64,
         /// The entry.
         entry: LogId,
     },
-    /// An operator's request. It succeeds in [`Effects::results`](super::Effects::results) once the transfer has started.
+    /// An operator's request. It succeeds in [`Effects::results`](super::Effects::results) once the
+    /// transfer has started.
     Admin {
         /// Identifies the request. Reads and commands must use different tokens.
         token: u64,
@@ -66,7 +68,8 @@ pub enum Input {
     Congested(NodeId),
     /// The node is about to stop, so the member passes on the leadership whenever it has it.
     Resign,
-    /// Starts the shutdown. The driver keeps stepping until [`GroupMember::may_close`](super::GroupMember::may_close) is true.
+    /// Starts the shutdown. The driver keeps stepping until
+    /// [`GroupMember::may_close`](super::GroupMember::may_close) is true.
     Stop,
     /// The task from [`Effects::apply`](super::Effects::apply) has run.
     Applied(Applied),

@@ -93,7 +93,8 @@ pub struct Effects {
     pub disk_tasks: Vec<DiskTask>,
     /// The results of reads and operator commands, by token.
     pub results: Vec<(u64, Result<(), Refusal>)>,
-    /// The results of [`Input::Wait`](super::Input::Wait), by token. `None` means that no leader can tell at present.
+    /// The results of [`Input::Wait`](super::Input::Wait), by token. `None` means that no leader
+    /// can tell at present.
     pub copies: Vec<(u64, Option<Copies>)>,
     /// The replica's other outcomes, such as role changes, for logging and checking.
     pub outcomes: Vec<Outcome>,

@@ -35,7 +35,7 @@ pub struct WrongClock {
     pub ahead_ms: i64,
 }
 
-/// The content of a [`PeerMessage::Backlog`].
+/// The content of a [`PeerMessage::Backlog`](super::PeerMessage::Backlog).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backlog {
     /// The bytes per second that the node can apply and compact, or `None` if it keeps up.

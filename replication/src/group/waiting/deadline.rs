@@ -42,7 +42,7 @@ impl Delay {
     pub const ALL: [Delay; 4] = [Self::Busy, Self::Congested, Self::SlowDisk, Self::Backlog];
 }
 
-/// What holds up the requests of a group, as one node sees it at one moment.
+/// The delays and the hung disk of a group, as one node sees it at one moment.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DelayReport {
     since: [Option<Duration>; Delay::ALL.len()],
