@@ -54,8 +54,6 @@ WORKLOADS = {
     "put": "Durable puts",
     "load": "Bulk load",
     "put-after-load": "Puts after the load",
-    "read": "Random reads",
-    "range": "Range scans",
     "set-get": "SET and GET",
     "mixed": "Mixed commands",
     "bullmq": "BullMQ jobs",
@@ -72,14 +70,18 @@ SUMMARY = {
     ("cluster", "set", 64, 1): "Three nodes: SET",
     ("large", "load", 1, 1): "Library: sustained load",
     ("engine", "ycsb-a", 8, 1): "Library: YCSB A with syncs",
-    ("engine", "read", 1, 1): "Library: random reads",
-    ("engine", "range", 1, 1): "Library: range scans",
+    ("api", "get", 1, 1): "Library: random reads",
+    ("api", "range-of-10", 1, 1): "Library: range scans",
     ("large", "cold-read", 1, 1): "Library: cold reads",
     ("sustained-server", "load", 1, 1): "Server: sustained load",
     ("server", "set", 64, 1): "Server: SET",
     ("server", "get", 64, 1): "Server: GET",
     ("server", "zadd", 64, 16): "Server: pipelined ZADD",
 }
+API_PARTS = ("api", "python-api")
+INTERFACES = {"rust": "Rust", "async": "Async Rust", "python": "Python"}
+# In a mean, a ratio counts as at most this and at least its inverse.
+RATIO_MAX = 8
 SUMMARY_PEERS = ("fjall", "rocksdb", "valkey-server", "kvrocks", "etcd")
 
 
@@ -443,6 +445,34 @@ def scaling(steps):
     return table(["Work", "Threads", "Keys per second", "Speedup", "Busy cores", "Limit"], lines)
 
 
+def best_peer(call: dict) -> str | None:
+    return max((store for store in call["per_s"] if store != "strandline"), key=call["per_s"].get, default=None)
+
+
+def api_means(calls: list[dict]) -> str:
+    """Returns a table that sums up the ratios of each interface."""
+    lines = []
+    for interface, title in (*INTERFACES.items(), (None, "All")):
+        ratios = [call["ratio_median"] for call in calls if "ratio_median" in call and interface in (call["interface"], None)]
+        if ratios:
+            mean = statistics.geometric_mean(min(max(ratio, 1 / RATIO_MAX), RATIO_MAX) for ratio in ratios)
+            counts = len(ratios), sum(ratio >= 2 for ratio in ratios), sum(ratio < 1 for ratio in ratios)
+            lines.append([title, f"{mean:.2f}×", *map(str, counts), f"{min(ratios):.2f}×"])
+    return table(["Interface", "Geometric mean", "Calls", "At least twice as fast", "Slower", "Lowest"], lines)
+
+
+def api_calls(calls: list[dict]) -> str:
+    """Returns a table with a line for each call."""
+    lines = []
+    for call in calls:
+        peer = best_peer(call)
+        ratios = [short(call[f"ratio_{name}"]) for name in ("median", "min", "max") if "ratio_median" in call]
+        rates = [f"{rate:,.{int(rate < 100)}f}" for rate in map(call["per_s"].get, ("strandline", peer)) if rate]
+        theirs = f"{PEERS.get(peer, peer)}: {rates[1]}" if peer else "–"
+        lines.append([f"`{call['call']}`", rates[0], theirs, "{}× ({}–{})".format(*ratios) if ratios else "–"])
+    return table(["Call", "Per second", "Best peer", "Ratio"], lines)
+
+
 def ledgers(rows):
     lines = [
         [
@@ -511,7 +541,7 @@ def main():
         row | {"suite": part["command"].split()[1]}
         for name, part in setup.items()
         for row in load(name)
-        if "ratio_median" in row and name != "machine" and "delay_ms" not in row
+        if "ratio_median" in row and name not in ("machine", *API_PARTS) and "delay_ms" not in row
     ]
     # The long parts come later, so they replace the same rows of the short ones.
     rows = list({(key_of(row), row["peer"]): row for row in rows}.values())
@@ -520,6 +550,9 @@ def main():
 
     blocks = {"overview": overview(peaks), "space": draw_space(rows), "bench": draw_bench(bench)}
     blocks["method"] = method(setup, bench)
+    calls = {name: [row for row in load(name) if "call" in row] for name in API_PARTS}
+    blocks |= {name: api_calls(own) for name, own in calls.items()}
+    blocks["api-means"] = api_means([call for own in calls.values() for call in own])
     blocks["machine"] = ledgers(load("machine"))
     blocks["distance"] = distance(load("zones") + load("regions"))
     if "scaling" in bench:
@@ -538,6 +571,9 @@ def main():
         blocks[f"{suite}-latency"] = draw_latency(suite, own, ("p50", "p99") if suite == "cluster" else ("p99",))
 
     peaks += [row for name in ("large", "sustained-server") if name in setup for row in sustained_ratios(name)]
+    for call in calls["api"]:
+        own = {"suite": "api", "workload": call["call"], "concurrency": 1, "peer": best_peer(call)}
+        peaks.append(call | own | {"ours_ops_per_s": call["per_s"]["strandline"]})
     chosen = [row for key in SUMMARY for row in peaks if key_of(row) == key and row["peer"] in SUMMARY_PEERS]
     draw_throughput("summary", "Throughput at equal durability", chosen, lambda row: SUMMARY[key_of(row)])
 

@@ -6,6 +6,7 @@ It builds nothing. README.md in this folder says how to build the programs and i
 
 import argparse
 import datetime
+import importlib.metadata
 import json
 import os
 import re
@@ -22,7 +23,9 @@ ROOT = RESULTS.parents[1]
 
 # The output of each command becomes the JSON file of that name.
 COMMANDS = {
-    "engine": "compare engine --workload put,load,put-after-load,read,range,load-space,create-space,"
+    "api": "compare api --rounds 3",
+    "python-api": "python benches/python_api.py --rounds 3",
+    "engine": "compare engine --workload put,load,put-after-load,load-space,create-space,"
     "ycsb-a,ycsb-c,ycsb-e --peer fjall,rocksdb --rounds 3 --seconds 0.5",
     "server": "compare server --workload set,get,hset,zadd --peer valkey-server,kvrocks --rounds 3 --seconds 0.5",
     "cluster": "compare cluster --concurrency 1,64 --peer floor,valkey-server,etcd --rounds 3 --seconds 1",
@@ -30,7 +33,7 @@ COMMANDS = {
     "regions": "compare cluster --delay-ms 30 --workload set,failover --peer etcd --rounds 3 --seconds 1",
     "machine": "compare machine --rounds 3 --seconds 3",
     # The rows of the README's chart, in rounds that are long enough for flushes and compactions.
-    "long-engine": "compare engine --workload read,range,ycsb-a --peer fjall,rocksdb --rounds 3 --seconds 10",
+    "long-engine": "compare engine --workload ycsb-a --peer fjall,rocksdb --rounds 3 --seconds 10",
     "long-server": "compare server --workload set,get --concurrency 64 --pipeline 1 --peer valkey-server,kvrocks "
     "--rounds 3 --seconds 10",
     "long-pipeline": "compare server --workload zadd --pipeline 16 --peer valkey-server,kvrocks --rounds 3 --seconds 10",
@@ -54,7 +57,9 @@ def version_of(peer):
     if peer in ("floor", "puts"):
         return ""
 
-    if peer == "rocksdb" and "ROCKSDB_LIB_DIR" in os.environ:
+    if peer == "rocksdict":
+        words = importlib.metadata.version(peer)
+    elif peer == "rocksdb" and "ROCKSDB_LIB_DIR" in os.environ:
         words = Path(os.environ["ROCKSDB_LIB_DIR"], "librocksdb.so").resolve().name
     elif peer == "rocksdb":
         words = re.search(r'name = "librocksdb-sys"\nversion = ".*\+(.*)"', (ROOT / "Cargo.lock").read_text())[1]
@@ -70,6 +75,8 @@ def run(name, arguments, *flags):
     program, *words = COMMANDS[name].split()
     if program == "compare":
         command = [arguments.compare, *words, "--binary", arguments.binary]
+    elif program == "python":
+        command = [sys.executable, ROOT / words[0], *words[1:]]
     else:
         command = [arguments.binary, *words]
 
@@ -107,7 +114,8 @@ def measure(name, arguments):
         for warning in row.get("warnings", ()):
             print(f"  warning: {warning}")
 
-    peers = dict.fromkeys(row["peer"] for row in rows if "ratio_median" in row)
+    compared = [row for row in rows if "ratio_median" in row]
+    peers = dict.fromkeys(peer for row in compared for peer in row.get("per_s") or [row["peer"]] if peer != "strandline")
     save(name, output, {peer: version_of(peer) for peer in peers})
     return True
 

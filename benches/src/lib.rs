@@ -16,8 +16,6 @@
 //! | [`peers`] | how each store is configured and opened |
 //! | [`workloads`] | the operations that are measured |
 //! | [`measure`] | interleaved rounds and disk counters |
-//!
-//! The `benches/` directory has criterion benchmarks of Strandline's reads.
 
 pub mod measure;
 pub mod peers;

@@ -3,6 +3,7 @@
 //! Each adapter configures its store for the best speed at which an acknowledged write is still
 //! durable. `benches/README.md` lists the settings.
 
+pub mod api;
 pub(crate) mod ledgers;
 pub mod logs;
 pub mod servers;

@@ -5,6 +5,8 @@
 //! Figures are medians over the rounds. A ratio is Strandline's figure divided by the peer's,
 //! computed within each round. Scripts rely on the JSON field names.
 
+pub mod api;
+
 use durability_bench::measure::median;
 use serde::Serialize;
 
@@ -121,8 +123,13 @@ struct Detail {
 
 impl Ratios {
     fn of(ours: &[Turn], theirs: &[Turn], figure: fn(&Turn) -> f64) -> Ratios {
-        let ratios: Vec<f64> =
-            ours.iter().zip(theirs).map(|(a, b)| figure(a) / figure(b)).collect();
+        let figures = |turns: &[Turn]| turns.iter().map(figure).collect::<Vec<_>>();
+        Ratios::between(&figures(ours), &figures(theirs))
+    }
+
+    /// Compares two figures of each round.
+    fn between(ours: &[f64], theirs: &[f64]) -> Ratios {
+        let ratios: Vec<f64> = ours.iter().zip(theirs).map(|(a, b)| a / b).collect();
         Ratios {
             ratio_min: ratios.iter().copied().fold(f64::INFINITY, f64::min),
             ratio_max: ratios.iter().copied().fold(0.0, f64::max),
@@ -292,7 +299,7 @@ fn abbreviate(number: f64) -> String {
 /// A selection of rows. An empty list selects everything.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Filter {
-    /// Only these workloads, as named in the output.
+    /// Only these workloads, as named in the output. api: the calls whose names contain one of these.
     #[arg(long = "workload", global = true, value_delimiter = ',', value_name = "NAME,...")]
     pub workloads: Vec<String>,
     /// Only these peers, as named in the output.

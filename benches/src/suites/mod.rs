@@ -3,6 +3,7 @@
 //! Each subcommand of `compare` is a *suite*, and `Plan::run` runs it. A *peer* is a store that
 //! Strandline is compared with. In each *round*, every store is measured once, which is its *turn*.
 
+mod api;
 mod engine;
 mod machine;
 mod servers;
@@ -30,6 +31,8 @@ type Output<'a> = &'a mut dyn FnMut(Row);
 /// The part of Strandline to compare.
 #[derive(Clone, Debug, Subcommand)]
 enum Suite {
+    /// Time every call of the library, beside RocksDB and fjall.
+    Api(api::Args),
     /// Compare the embedded store with fjall, redb, LMDB and RocksDB.
     Engine,
     /// Compare one server with Redis, Valkey and Kvrocks.
@@ -60,8 +63,8 @@ pub struct Plan {
     /// The number of rounds [default: 3, or 5 for server and cluster].
     #[arg(long, global = true, value_parser = value_parser!(u32).range(1..=65535))]
     rounds: Option<u32>,
-    /// The length of one store's turn [default: 1, 2 for server and cluster, or 120 for
-    /// sustained-server]. sustained: the time limit of each step [default: 3600].
+    /// The length of one store's turn [default: 1, 0.3 for api, 2 for server and cluster, or 120
+    /// for sustained-server]. sustained: the time limit of each step [default: 3600].
     #[arg(long, global = true, value_parser = parse_seconds)]
     seconds: Option<Duration>,
     #[command(flatten)]
@@ -72,7 +75,7 @@ pub struct Plan {
     /// The seed for the order of turns.
     #[arg(long, global = true, default_value_t = 1)]
     seed: u64,
-    /// engine, sustained: the number of pairs to load [default: 500000, or 12000000 for sustained].
+    /// api, engine, sustained: the number of pairs to load [default: 1000000, 500000, 12000000].
     #[arg(long, global = true, value_parser = value_parser!(u64).range(1000..1 << 32))]
     pairs: Option<u64>,
     /// server, cluster, sustained-server: the Strandline binary [default: build it with cargo].
@@ -99,6 +102,7 @@ impl Plan {
 
         let rows = &mut |row: Row| output(&row);
         match &self.suite {
+            Suite::Api(args) => api::run(self, args, output),
             Suite::Wal => wal::run(self, rows),
             Suite::SyncMethods => wal::sync_methods(self, rows),
             Suite::Engine => engine::run(self, rows),
@@ -112,8 +116,11 @@ impl Plan {
 
     /// Returns the heading of the table, if the suite prints one.
     pub fn heading(&self) -> Option<&'static str> {
-        let is_sustained = matches!(self.suite, Suite::Sustained(_) | Suite::SustainedServer(_));
-        (!is_sustained).then_some(report::HEADING)
+        match self.suite {
+            Suite::Api(_) => Some(report::api::HEADING),
+            Suite::Sustained(_) | Suite::SustainedServer(_) => None,
+            _ => Some(report::HEADING),
+        }
     }
 
     /// Returns the path of the Strandline server, which may have to be built first.

@@ -1,5 +1,5 @@
 //! The workloads of `compare engine` for embedded ordered maps. Those in this file use one thread,
-//! for loading, reading, and the access patterns that are known to be hard for log-structured
+//! for loading, and for the access patterns that are known to be hard for log-structured
 //! stores.
 //!
 //! Every workload starts with an empty store and checks the results of its reads. Keys have 24
@@ -27,7 +27,6 @@ pub const VALUE_LEN: usize = 150;
 pub(crate) const KEY_LEN: usize = 24;
 pub(super) const LOAD_BATCH: u64 = 10_000;
 const WRITES_AFTER_LOAD: u64 = 1_000;
-const RANGE_LEN: usize = 10;
 const HOT_KEYS: u64 = 100;
 const OVERWRITES: u64 = 3_000;
 const QUEUE_LEN: u64 = 100;
@@ -133,8 +132,8 @@ pub fn unit(workload: &str) -> Option<&'static str> {
 
 /// The scenarios that run in interleaved rounds. [`reclaim_space`] runs separately.
 pub const SCENARIOS: [Scenario; 6] = [
-    Scenario::new(&["load", "put-after-load", "read", "range", "load-space"], load_and_read),
-    Scenario::new(&["create", "create-space"], create),
+    Scenario::new(&["load", "put-after-load", "load-space"], load),
+    Scenario::new(&["create-space"], create),
     Scenario::new(&["overwrite-scan"], overwrite_and_scan),
     Scenario::new(&["queue"], queue),
     Scenario {
@@ -173,37 +172,26 @@ impl Contestant<Vec<Turn>> for ScenarioRun<'_> {
     }
 }
 
-/// Loads the store, then measures synced writes, point reads, range reads and disk usage.
-fn load_and_read(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>> {
-    let Settings { pairs, duration, .. } = settings;
+/// Loads the store, then measures synced writes and disk usage.
+fn load(opener: MapOpener, dir: &Path, settings: Settings) -> Result<Vec<Turn>> {
+    let pairs = settings.pairs;
     let map = (opener.open)(dir, CACHE_SIZE)?;
     let load = load_pairs(&*map, pairs, VALUE_LEN)?;
     let mut values = Load::new(2, VALUE_LEN);
     let put = measure(WRITES_AFTER_LOAD, Duration::MAX, |number| {
         map.write(&[(&random_key(pairs + number), Some(values.next_pair().1))], true)
     })?;
-    let mut random = Random::new(3);
-    let read = measure(u64::MAX, duration, |_| {
-        let found = map.get(&random_key(random.below(pairs)))?;
-        check(found == Some(VALUE_LEN), "a loaded key is missing")
-    })?;
-    let range = measure(u64::MAX, duration, |_| {
-        let count = count_pairs(&*map, &random_key(random.below(pairs)), RANGE_LEN)?;
-        check(count > 0, "a range that starts at a loaded key is empty")
-    })?;
     let space = disk_usage(dir)?;
     map.close()?;
-    Ok(vec![load, put, read, range, space])
+    Ok(vec![load, put, space])
 }
 
-/// Creates a store, writes one key and closes it.
+/// Measures the disk usage of a closed store with one key.
 fn create(opener: MapOpener, dir: &Path, _: Settings) -> Result<Vec<Turn>> {
-    let time = measure(1, Duration::MAX, |_| {
-        let map = (opener.open)(dir, CACHE_SIZE)?;
-        map.write(&[(&random_key(0), Some(&[1; VALUE_LEN]))], true)?;
-        map.close()
-    })?;
-    Ok(vec![time, disk_usage(dir)?])
+    let map = (opener.open)(dir, CACHE_SIZE)?;
+    map.write(&[(&random_key(0), Some(&[1; VALUE_LEN]))], true)?;
+    map.close()?;
+    Ok(vec![disk_usage(dir)?])
 }
 
 /// Overwrites a few keys many times, then measures scans over all of them.

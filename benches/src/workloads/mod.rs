@@ -1,5 +1,6 @@
 //! The operations that are measured, and the helpers that they share.
 
+pub mod api;
 pub(crate) mod cold_reads;
 pub mod embedded;
 pub(crate) mod network;

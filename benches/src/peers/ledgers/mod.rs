@@ -5,7 +5,7 @@
 //! two of them have synced it.
 
 mod openraft;
-mod strandline;
+pub(super) mod strandline;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use strandline::replicated::{Node, NodeOptions};
-use strandline::{Db, Keyspace, Machine, MachineHandle, Transaction};
+use strandline::{Db, Keyspace, Machine, MachineHandle, Options, Transaction};
 
 use super::Payment;
 use crate::workloads::writes::{Opener, Store, Writer};
@@ -59,7 +59,8 @@ struct Cluster {
     load: Load,
 }
 
-fn open(dir: &Path, load: Load) -> Result<Box<dyn Store>> {
+/// Starts three nodes in this process, and returns their replicas in the order of their ids.
+pub(crate) fn start_nodes(dir: &Path, options: &Options) -> Result<Vec<Db>> {
     let mut addresses = Vec::new();
     for listener in [(); 3].map(|()| TcpListener::bind("127.0.0.1:0")) {
         addresses.push(listener?.local_addr()?.to_string());
@@ -69,11 +70,19 @@ fn open(dir: &Path, load: Load) -> Result<Box<dyn Store>> {
     let start =
         |own: &String| Node::open(dir.join(own), NodeOptions::new(own, &addresses.join(",")));
     let started: Vec<_> = addresses.iter().map(start).collect::<Result<_, _>>()?;
-    let stores: Result<Vec<_>, _> =
-        started.iter().map(|node| node.store("default", &Db::options())).collect();
+    Ok(started.iter().map(|node| node.store("default", options)).collect::<Result<_, _>>()?)
+}
 
+/// Waits until `db` knows a leader, and returns its position among the nodes.
+pub(crate) fn leader_of(db: &Db) -> Result<usize> {
+    // Node ids start at 1.
+    let id = db.leadership().flatten().find_map(|leadership| leadership.leader);
+    Ok(usize::try_from(id.context("the store has stopped")?)? - 1)
+}
+
+fn open(dir: &Path, load: Load) -> Result<Box<dyn Store>> {
     let mut nodes = Vec::new();
-    for db in stores? {
+    for db in start_nodes(dir, &Db::options())? {
         let ledger =
             Ledger { balances: db.typed_keyspace("balances")?, paid: db.typed_keyspace("paid")? };
         nodes.push((db.clone(), db.register(ledger)?));
@@ -83,9 +92,7 @@ fn open(dir: &Path, load: Load) -> Result<Box<dyn Store>> {
 
 impl Cluster {
     fn leader(&self) -> Result<&(Db, MachineHandle<Ledger>)> {
-        // Wait until the first node knows a leader. Node ids start at 1.
-        let id = self.nodes[0].0.leadership().flatten().find_map(|leadership| leadership.leader);
-        Ok(&self.nodes[usize::try_from(id.context("the store has stopped")?)? - 1])
+        Ok(&self.nodes[leader_of(&self.nodes[0].0)?])
     }
 }
 

@@ -4,7 +4,7 @@ mod fjall;
 mod lmdb;
 mod redb;
 #[cfg(feature = "rocksdb")]
-mod rocksdb;
+pub(super) mod rocksdb;
 
 use super::{Peer, strandline};
 use crate::workloads::embedded::MapOpener;

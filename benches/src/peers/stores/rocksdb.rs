@@ -26,7 +26,7 @@ pub(super) const MAP_WITH_DEFAULTS: MapOpener = MapOpener { name: NAME, open: op
 
 struct RocksDb(DB);
 
-fn common_options(cache_size: usize) -> Options {
+pub(crate) fn common_options(cache_size: usize) -> Options {
     let mut tables = BlockBasedOptions::default();
     tables.set_block_cache(&Cache::new_lru_cache(cache_size));
 
@@ -53,7 +53,7 @@ fn open(dir: &Path, cache_size: usize) -> Result<RocksDb> {
     Ok(RocksDb(DB::open(&options, dir)?))
 }
 
-fn write_options(sync: bool) -> WriteOptions {
+pub(crate) fn write_options(sync: bool) -> WriteOptions {
     let mut options = WriteOptions::default();
     options.set_sync(sync);
     options
