@@ -222,13 +222,19 @@ impl Calls for Strandline {
             return block_on(self.scan_async(keys, limit, visit));
         }
 
-        let pairs = match keys {
+        let mut pairs = match keys {
             Keys::All => self.first().iter(),
             Keys::Between(start, end) => self.first().range(start..end),
             Keys::WithPrefix(prefix) => self.first().prefix(prefix),
         };
         match order {
-            Order::Forward | Order::Borrowed => visit_each(pairs.take(limit), visit)?,
+            Order::Forward => visit_each(pairs.take(limit), visit)?,
+            Order::Borrowed => {
+                for _ in 0..limit {
+                    let Some((key, value)) = pairs.next_ref().transpose()? else { break };
+                    visit(key, value);
+                }
+            }
             Order::Backward => visit_each(pairs.rev().take(limit), visit)?,
             Order::KeysOnly => {
                 for key in pairs.keys().take(limit) {
