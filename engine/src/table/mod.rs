@@ -88,7 +88,7 @@ impl std::fmt::Display for TableId {
 }
 
 /// The metadata that the manifest records for a table.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct TableMeta {
     /// The number in the table's file name.
     pub id: TableId,
@@ -124,6 +124,24 @@ pub(crate) struct TableMeta {
     /// about this many bytes. They are still in the file, but no longer belong to the table.
     /// `pointed` excludes them, while the other counts describe the whole file.
     pub trimmed: u64,
+}
+
+/// Errors and logs show this, so it has only the lengths of the two keys.
+impl std::fmt::Debug for TableMeta {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("TableMeta")
+            .field("id", &self.id)
+            .field("written_as", &self.written_as)
+            .field("size", &self.size)
+            .field("checksum", &self.checksum)
+            .field("digest", &self.digest)
+            .field("key_lens", &[self.smallest.len(), self.largest.len()])
+            .field("indexes", &(self.index_min..=self.index_max))
+            .field("cells", &self.cells)
+            .field("tombstones", &self.tombstones)
+            .field("pointed", &self.pointed)
+            .finish_non_exhaustive()
+    }
 }
 
 impl TableMeta {

@@ -202,3 +202,13 @@ fn a_truncated_table_can_still_be_dumped() {
         assert!(text.contains(&format!("{} cells read", model.len())), "{text}");
     }
 }
+
+#[test]
+fn the_metadata_in_an_error_shows_no_key() {
+    let meta = |key: &[u8]| crate::table::TableMeta {
+        smallest: key.to_vec(),
+        largest: key.to_vec(),
+        ..Default::default()
+    };
+    assert_eq!(format!("{:?}", meta(b"secret")), format!("{:?}", meta(b"public")));
+}
