@@ -39,7 +39,7 @@ pub enum Salvaged {
 
 /// Full keys in ascending order, and the ranges between them that cannot be read.
 type Keys<'a> = Box<dyn Iterator<Item = Listed> + 'a>;
-type Listed = std::result::Result<Vec<u8>, (FullRange, Error)>;
+type Listed = std::result::Result<Vec<u8>, Box<(FullRange, Error)>>;
 
 impl View {
     /// Iterates over `keyspace`, and continues after damaged tables. The keys ascend, but an
@@ -58,7 +58,8 @@ impl View {
                     }
                 }
             }
-            Err((FullRange { start, end }, error)) => {
+            Err(unreadable) => {
+                let (FullRange { start, end }, error) = *unreadable;
                 let start = start[KEYSPACE_LEN..].to_vec();
                 let is_bounded = keyspace_of(&end) == Some(keyspace);
                 let end = is_bounded.then(|| end[KEYSPACE_LEN..].to_vec());
@@ -72,7 +73,7 @@ impl View {
         let state = self.state();
         let range = FullRange::new(keyspace, &Range::all());
         let mut sources: Vec<Peekable<Keys<'_>>> = Vec::new();
-        let missing = state.check().err().map(|error| Err((range.clone(), error)));
+        let missing = state.check().err().map(|error| Err(Box::new((range.clone(), error))));
         sources.push((Box::new(missing.into_iter()) as Keys<'_>).peekable());
         for memtable in state.memtables() {
             sources.push(of_memtable(memtable, self.index(), range.clone()).peekable());
@@ -125,7 +126,7 @@ fn of_table(table: &Table, range: FullRange) -> Keys<'_> {
     };
     let mut blocks = match table.load_metadata().and_then(|()| table.blocks_of(&range)) {
         Ok(blocks) => blocks,
-        Err(error) => return Box::new(std::iter::once(Err((rest, error)))),
+        Err(error) => return Box::new(std::iter::once(Err(Box::new((rest, error))))),
     };
 
     // Each call lists the next readable block. Its first key bounds the blocks that were skipped.
@@ -147,7 +148,8 @@ fn of_table(table: &Table, range: FullRange) -> Keys<'_> {
 
         let end = keys.first().unwrap_or(&rest.end);
         let skipped = || FullRange { start: rest.start.clone().min(end.clone()), end: end.clone() };
-        let mut listed: Vec<Listed> = errors.into_iter().map(|one| Err((skipped(), one))).collect();
+        let mut listed: Vec<Listed> =
+            errors.into_iter().map(|one| Err(Box::new((skipped(), one)))).collect();
         if let Some(last) = keys.last() {
             rest.start = successor(last);
         }
