@@ -18,7 +18,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-INNER = [Path("replication/src/raft"), Path("replication/src/group")]
+INNER = [Path("replication/src/raft"), Path("replication/src/group"), Path("src/store")]
 
 COMMENT = re.compile(r"//.*")
 TEST_MODULE = re.compile(r"^#\[cfg\((?:all\()?test\b[^\n]*\n(?:pub\S* )?mod \w+ \{.*?^\}", re.M | re.S)

@@ -44,7 +44,7 @@ use strandline_engine::{Engine, EngineOptions};
 
 use crate::store::backups::open_archiver;
 use crate::store::gap::{self, CopyKind};
-use crate::{Db, Position, StorageError, testing};
+use crate::{Db, Position, StorageError, test_scope};
 
 /// A failure that other calls can have too gets its usual variant. The others become
 /// [`Backup`](crate::Error::Backup), so that a corrupt backup is not taken for a corrupt store.
@@ -107,13 +107,13 @@ pub fn restore_with(
     let archive = target.only_store()?.remove(0);
     strandline_engine::refuse_empty_path(dir)?;
     let mut options = EngineOptions::default();
-    let (disk, dir) = match testing::disk_for(dir) {
+    let (disk, dir) = match test_scope::disk_for(dir) {
         Some(disk) => {
             // A crash test is running. It must be repeatable, so it gets no threads and no random
             // ID.
             options.background = false;
-            options.wal.new_log_id = testing::log_id(dir);
-            (disk.mount(), testing::resolve(dir))
+            options.wal.new_log_id = test_scope::log_id(dir);
+            (disk.mount(), test_scope::resolve(dir))
         }
         None => (disk_for_restore(dir)?, dir.into()),
     };

@@ -23,7 +23,7 @@ use strandline_engine::{
 use crate::keys::layout::Layout;
 use crate::store::cleaning::feeds::Bookmark;
 use crate::store::gap::Gap;
-use crate::store::write::waiting::block_on;
+use crate::store::waiting::block_on;
 use crate::store::write::{is_internal, lock};
 use crate::store::{Store, gap};
 use crate::{Bytes, Error, KeyType, Keyspace, Result, Value, ValueType};

@@ -53,10 +53,10 @@ impl Destination {
         let mut wal = Options::default().engine.wal;
 
         // Under a crash test, the copy goes to the simulated disk.
-        let of_test = || Some(crate::testing::disk_for(path)?.mount());
+        let of_test = || Some(crate::test_scope::disk_for(path)?.mount());
         if let Some(disk) = source.simulated_disk().cloned().or_else(of_test) {
-            wal.new_log_id = crate::testing::log_id(path);
-            return Ok(Self { disk, dir: crate::testing::resolve(path), wal });
+            wal.new_log_id = crate::test_scope::log_id(path);
+            return Ok(Self { disk, dir: crate::test_scope::resolve(path), wal });
         }
 
         // The destination may be another file system, and plain fsync works on all of them.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::store::Store;
-use crate::store::write::waiting::block_on;
+use crate::store::waiting::block_on;
 use crate::{Db, Result};
 
 /// The leader of a store, as far as this node knows.

@@ -108,6 +108,7 @@ pub mod replicated;
 mod salvage;
 mod statistics;
 mod store;
+mod test_scope;
 pub mod testing;
 
 #[doc(hidden)]

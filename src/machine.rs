@@ -3,7 +3,7 @@
 //! `MachineHandle::execute` encodes a command, and commits it like any other write. When the
 //! command has its place in the order of writes, the store calls `run`, which decodes it, calls
 //! `apply`, and returns the writes and the encoded reply. In a local store that caller is the
-//! [writer](crate::store::write::writer). In a replicated store it is the leader's executor.
+//! [writer](crate::store::writer). In a replicated store it is the leader's executor.
 
 use std::fmt::{Debug, Display};
 use std::marker::PhantomData;

@@ -281,8 +281,8 @@ impl Options {
     ///
     /// Those of [`Db::open`], [`Error::NotFound`], and [`Error::InvalidArgument`] if an option is out of range.
     pub fn open(&self, path: impl AsRef<Path>) -> Result<Db> {
-        if let Some(disk) = crate::testing::disk_for(path.as_ref()) {
-            return disk.open_with(path, self);
+        if let Some(disk) = crate::test_scope::disk_for(path.as_ref()) {
+            return (disk.open)(path.as_ref(), self);
         }
 
         self.validate()?;

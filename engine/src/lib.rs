@@ -65,6 +65,7 @@ pub use options::Options;
 pub use recovery::checkpoint::{Checkpoint, CheckpointFile};
 pub use recovery::install::{CheckpointInstall, InstallProgress};
 pub use recovery::verify_state::verify_state;
+pub use recovery::written::WrittenKeys;
 pub use stats::{LevelStats, ReadStats, Stats, ThrottleCause, ThrottleStats, ValueFileStats};
 #[doc(hidden)]
 pub use table::Predecessor;
@@ -81,7 +82,6 @@ pub use tree::verify::VerifyReport;
 pub use tree::view::View;
 pub use tree::visible::Step as ScanStep;
 pub use tree::work::Worked;
-pub use tree::written::WrittenKeys;
 pub use types::batch::{Batch, Op, OpKind};
 pub use types::entry::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind};
 pub use types::fragment::{Join, decode_fragment, discard_entry, fragment_entry};

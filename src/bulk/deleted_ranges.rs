@@ -22,10 +22,11 @@ use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
 use crate::store::Store;
+use crate::store::waiting;
 use crate::store::write::history::ReadSet;
 use crate::store::write::key_locks::{Claim, TIME_LIMIT_MIN};
-use crate::store::write::writer::Reach;
-use crate::store::write::{OnConflict, Reads, waiting};
+use crate::store::write::{OnConflict, Reads};
+use crate::store::writer::Reach;
 use crate::{Error, Position, Result};
 
 /// The most attempts after the first. Each holds its key lock for twice as long as the one before

@@ -7,7 +7,7 @@
 //!
 //! 1. The first attempt is optimistic, and blocks nobody. So are a few more, if the transaction is
 //!    unsynced and so short that a lock would cost more than they do.
-//! 2. Each later attempt runs under a [key lock](crate::store::write::writer). It claims the keys that the
+//! 2. Each later attempt runs under a [key lock](crate::store::writer). It claims the keys that the
 //!    earlier attempts have read and written, so that conflicting writes of this process wait.
 //! 3. If it still conflicts, the claim *escalates*. It is announced to the other nodes, so that
 //!    their writes wait too. If the attempts keep reading new keys, it also grows to their whole
@@ -21,10 +21,11 @@ use super::closure::{self, refuse_nesting};
 use super::transaction::{OpenSnapshot, Transaction};
 use crate::store::Store;
 use crate::store::log::Appended;
+use crate::store::waiting;
 use crate::store::write::history::{ReadSet, WriteSet};
 use crate::store::write::key_locks::{Claim, TIME_LIMIT_MIN};
-use crate::store::write::writer::{KeyLock, Reach, Writer};
-use crate::store::write::{OnConflict, Write, waiting};
+use crate::store::write::{OnConflict, Write};
+use crate::store::writer::{KeyLock, Reach, Writer};
 use crate::{Durability, Error, Position, Result, StorageError};
 
 /// A conflict is reported after `ATTEMPTS_MAX` attempts, or after `OVERRUNS_MAX` attempts that

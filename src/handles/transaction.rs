@@ -2,7 +2,7 @@
 //!
 //! A transaction keeps its writes twice: in a batch for the commit, and in an overlay through which
 //! it reads them. It also records the keys and ranges that it reads. The
-//! [`writer`](crate::store::write::writer) validates those, and explains why transactions are serializable
+//! [`writer`](crate::store::writer) validates those, and explains why transactions are serializable
 //! and do not starve.
 //!
 //! The writer compares the reads with its *history*, which has the keys of recent writes. A retry

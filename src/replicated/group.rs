@@ -9,7 +9,7 @@ use crate::store::Store;
 use crate::store::monitor::cluster::down_members;
 use crate::store::replicated_log::ReplicatedLog;
 use crate::store::replicated_log::host::Host;
-use crate::store::write::waiting::block_on;
+use crate::store::waiting::block_on;
 use crate::{Db, Position, Result, Snapshot};
 
 /// The Raft group behind a replicated [`Db`]: its members and its leader.

@@ -20,8 +20,8 @@ use crate::store::replicated_log::handler::RequestHandler;
 use crate::store::replicated_log::host::RealHost;
 use crate::store::replicated_log::preparation::PreparationService;
 use crate::store::replicated_log::proposer::Proposer;
+use crate::store::waiting::block_on;
 use crate::store::write::lock;
-use crate::store::write::waiting::block_on;
 use crate::store::{Lifecycle, Store};
 use crate::{Db, Error, Options, Position, Result};
 
@@ -115,8 +115,8 @@ impl Node {
     /// belongs to another program or is fenced, [`Error::Diverged`] if it holds another history than
     /// its cluster, or [`Error::Storage`] if the port is in use.
     pub fn open(dir: impl AsRef<Path>, options: NodeOptions) -> Result<Node> {
-        if crate::testing::is_running() {
-            return Err(crate::testing::replication_refused());
+        if crate::test_scope::is_running() {
+            return Err(crate::test_scope::replication_refused());
         }
         #[cfg(feature = "simulation")]
         if strandline_simulation::scheduler::Scheduler::current().is_some() {

@@ -10,7 +10,7 @@
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::store::write::waiting;
+use crate::store::waiting;
 
 /// Returns the time of the wall clock.
 pub(crate) fn since_epoch() -> Duration {

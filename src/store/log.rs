@@ -4,7 +4,6 @@
 //! kind it has. A write is identified by its *sequence number*. In a local store that is its log
 //! index. In a replicated store it counts the writes of this process.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -17,6 +16,7 @@ use super::journal::Journal;
 use super::listeners::Listeners;
 #[cfg(feature = "replicated")]
 use super::replicated_log::{ReplicatedLog, proposer::Ticket, window};
+use super::waiting::Wait;
 use super::write::command::MachineSlot;
 use super::write::key_locks::{Claim, KeyLocks, LockId};
 use super::write::{Action, Reads, Write};
@@ -25,8 +25,6 @@ use crate::{Durability, Error, Leadership, Position, Result};
 
 /// The term that a store without replication reports. The first leader in Raft has term 1.
 pub(super) const LOCAL_TERM: u64 = 0;
-
-pub(crate) type Wait<'a, T = ()> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Where writes go.
 pub(crate) enum Log {

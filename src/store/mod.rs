@@ -13,7 +13,9 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`mod@write`] | the writer, which orders, validates and groups all writes |
+//! | [`writer`] | orders, validates and groups all writes |
+//! | [`mod@write`] | the types that describe a write |
+//! | [`waiting`] | the periodic sync, and blocking that also works in a simulation |
 //! | [`queue`] | holds async writes until a background job commits them |
 //! | [`log`] | appends writes to the local or the replicated log |
 //! | [`listeners`] | wakes the change feeds of a local store |
@@ -22,6 +24,7 @@
 //! | [`cold_reads`] | runs the async reads that need the disk in background jobs |
 //! | [`cleaning`] | deletes expired and abandoned data |
 //! | [`resume`] | lets a local store continue after a disk error |
+//! | [`backlog`] | what the cleaning has yet to do, which the writer keeps track of |
 //! | [`catch_up`] | lets a read-only store follow the writer in another process |
 //! | [`clock`] | notices when the clock is set back, and keeps the time of commands from following it |
 //! | [`expiry`] | decides whether a key that a read has found has expired |
@@ -31,6 +34,7 @@
 //! | [`fork`] | keeps a forked child away from the store |
 
 pub(crate) mod async_scan;
+pub(crate) mod backlog;
 #[cfg(feature = "backup")]
 pub(crate) mod backups;
 pub(crate) mod catch_up;
@@ -49,7 +53,9 @@ mod renewals;
 pub(crate) mod replicated_log;
 mod resume;
 mod seen_expired;
+pub(crate) mod waiting;
 pub(crate) mod write;
+pub(crate) mod writer;
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
@@ -76,8 +82,8 @@ use self::monitor::commits::Timer;
 use self::queue::Queue;
 use self::renewals::{Ahead, Lapsed, Renewals};
 use self::write::binding::Binding;
-use self::write::writer::Writer;
-use self::write::{Action, Write, lock, waiting};
+use self::write::{Action, Write, lock};
+use self::writer::Writer;
 use crate::keys::layout::Deadline;
 use crate::keys::losses::Losses;
 use crate::{Durability, Error, Options, Position, Result, Value};

@@ -37,9 +37,9 @@ use strandline_disk::pool::{self, JobClass, Next};
 use strandline_engine::Pause;
 
 use super::log::Appended;
-use super::write::waiting;
-use super::write::writer::Writer;
-use crate::store::write::waiting::block_on;
+use super::waiting;
+use super::writer::Writer;
+use crate::store::waiting::block_on;
 use crate::store::write::{Write, lock};
 use crate::{Error, MemoryReservation, Position, Result};
 

@@ -9,7 +9,7 @@ use std::time::Instant;
 use strandline_disk::pool::{Job, JobClass, Next};
 use strandline_engine::Backoff;
 
-use super::write::writer::Writer;
+use super::writer::Writer;
 use crate::Result;
 
 /// Starts the job. It must be stopped before the store is closed.

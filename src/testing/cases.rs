@@ -17,7 +17,7 @@ use strandline_disk::simulated::{self, PER_MILLE, Random, Survival};
 use strandline_disk::text::quoted;
 
 use super::TestDisk;
-use super::threads::Scope;
+use crate::test_scope::Scope;
 
 /// The environment variable that names a case, as `FAULT/OPERATION/OUTCOME`.
 pub(super) const REPLAY: &str = "STRANDLINE_REPLAY";
@@ -177,7 +177,7 @@ impl Test<'_> {
     fn run(&mut self, run: Run, only: Option<&str>) -> Result<bool, Failure> {
         let disk = TestDisk::new(SimulatedDisk::new(run.operation));
         run.plan(&disk.disk);
-        self.scope.use_disk(&disk);
+        self.scope.use_disk(disk.substitute());
         let ended = (self.workload)(&disk);
         self.simulated_paths.extend(disk.opened_paths());
 
@@ -222,7 +222,7 @@ impl Test<'_> {
     ) -> Result<(), Failure> {
         let disk = TestDisk { fault: Some(run.fault), ..TestDisk::new(left.fork(run.operation)) };
         outcome.inflict(&disk.disk);
-        self.scope.use_disk(&disk);
+        self.scope.use_disk(disk.substitute());
         let ended = (self.check)(&disk);
         self.checks += 1;
         self.has_checked_store |= disk.has_found_store();

@@ -22,7 +22,6 @@
 mod cases;
 #[cfg(feature = "simulation")]
 mod cluster;
-mod threads;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -39,8 +38,11 @@ use crate::store::Store;
 use crate::store::cleaning::purge;
 use crate::store::journal::PageCache;
 use crate::store::write::lock;
+use crate::test_scope::{Substitute, log_id, resolve};
 use crate::{Db, Options, Result, read_only};
 
+#[doc(hidden)]
+pub use crate::test_scope::is_running;
 pub use cases::Fault;
 #[doc(hidden)]
 pub use cases::{Failure, Stop, run};
@@ -49,9 +51,6 @@ pub use cluster::{Client, ClusterTest, Process, Report, cluster_test};
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub use cluster::{Setup, Speculation};
-pub(crate) use threads::disk_for;
-#[doc(hidden)]
-pub use threads::is_running;
 
 /// The simulated disk of one call of the workload or the check of a [`crash_test`].
 ///
@@ -113,7 +112,7 @@ impl TestDisk {
         options.validate_for_test()?;
         #[cfg(feature = "replicated")]
         if options.node.is_some() {
-            return Err(replication_refused());
+            return Err(crate::test_scope::replication_refused());
         }
 
         strandline_engine::refuse_empty_path(path.as_ref())?;
@@ -192,6 +191,13 @@ impl TestDisk {
         self.disk.mount()
     }
 
+    /// Returns the means by which `Options::open` and the like use this disk.
+    fn substitute(&self) -> Substitute {
+        let disk = self.clone();
+        let open = Arc::new(move |path: &Path, options: &Options| disk.open_with(path, options));
+        Substitute { disk: Arc::clone(&self.disk), open }
+    }
+
     fn note_opening(&self, path: &Path) {
         let mut opened = lock(&self.opened);
         if opened.paths.insert(path.into()) {
@@ -212,27 +218,6 @@ impl TestDisk {
     }
 }
 
-#[cfg(feature = "replicated")]
-pub(crate) fn replication_refused() -> crate::Error {
-    let reason = "a crash test cannot open a replicated store; use `testing::cluster_test`, which \
-                  needs the feature `simulation`";
-    crate::Error::InvalidArgument(reason.into())
-}
-
-/// Returns the one name of a directory on a simulated disk, which has no working directory and no
-/// `..`.
-pub(crate) fn resolve(path: &Path) -> PathBuf {
-    let mut resolved = PathBuf::new();
-    for component in std::path::absolute(path).as_deref().unwrap_or(path).components() {
-        if component == Component::ParentDir {
-            resolved.pop();
-        } else {
-            resolved.push(component);
-        }
-    }
-    resolved
-}
-
 /// Runs one step of the deletion of expired keys, which a store on a [`TestDisk`] does not do by
 /// itself.
 #[doc(hidden)]
@@ -246,12 +231,6 @@ pub fn purge(db: &Db) -> Result<()> {
 #[doc(hidden)]
 pub fn engine(db: &Db) -> Result<strandline_engine::Engine> {
     Ok(db.store().engine()?.into_owned())
-}
-
-/// Returns the id for a new WAL on a simulated disk. A random one would make the bytes on disk
-/// differ between runs.
-pub(crate) fn log_id(dir: &Path) -> u64 {
-    u64::from(crc32fast::hash(dir.as_os_str().as_encoded_bytes())) + 1
 }
 
 /// Runs `workload` once for each of its I/O operations, with a [power cut](Fault::PowerCut) at that

@@ -6,6 +6,7 @@
 //! - [`verify_state`] checks every file of a closed store.
 //! - [`corrupt`] opens a tree whose files are corrupt.
 //! - [`checkpoint`] exports the state, for example as a Raft snapshot.
+//! - [`written`] lists the keys that have changed since an earlier checkpoint.
 //! - [`install`] imports a checkpoint on another replica.
 //! - [`copy`] takes the place of hard links on a file system that lacks them.
 
@@ -14,3 +15,4 @@ mod copy;
 pub(crate) mod corrupt;
 pub(crate) mod install;
 pub(crate) mod verify_state;
+pub(crate) mod written;

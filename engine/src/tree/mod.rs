@@ -9,7 +9,6 @@
 //! - `puts_since` tells whether a range has been written since an index.
 //! - [`scrub`] looks for latent corruption, and [`verify`] checks every file at once.
 //! - `salvage` lists the keys around corrupt blocks and missing tables.
-//! - [`written`] lists the keys that have changed since an index.
 
 mod dead_ranges;
 mod estimate;
@@ -26,7 +25,6 @@ pub(crate) mod verify;
 pub(crate) mod view;
 pub(crate) mod visible;
 pub(crate) mod work;
-pub(crate) mod written;
 
 #[cfg(test)]
 mod tests;

@@ -108,7 +108,7 @@ fn of_memtable(memtable: &Arc<Memtable>, at: Index, range: FullRange) -> Keys<'s
             cursor.seek(&range.start, Index::NEWEST)
         };
         let cell = cursor.cell().filter(|cell| range.contains(cell.key));
-        let moved = moved.map_err(|error| (range.clone(), error));
+        let moved = moved.map_err(|error| Box::new((range.clone(), error)));
         moved.map(|()| cell.map(|cell| cell.key.to_vec())).transpose()
     }))
 }

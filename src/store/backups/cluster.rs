@@ -19,7 +19,7 @@ use strandline_node::{GroupId, Node, NodeId};
 
 use super::{Backups, Plan, Shared, State};
 use crate::store::replicated_log::host::RealHost;
-use crate::store::write::writer::Writer;
+use crate::store::writer::Writer;
 use crate::{Error, Result};
 
 /// The backups of all stores of a node.

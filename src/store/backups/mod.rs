@@ -25,7 +25,7 @@ use strandline_engine::{GroupId, Index};
 
 use self::local::LocalStore;
 use self::worker::Worker;
-use super::write::writer::Writer;
+use super::writer::Writer;
 use crate::{Problem, ProblemKind, Result, Severity};
 
 /// Each backup names the kind of program that wrote it, so that a restore can refuse the wrong

@@ -15,7 +15,7 @@ use strandline_disk::pool::Next;
 use strandline_engine::Index;
 
 use super::{LOG_INTERVAL, Shared, open_archiver};
-use crate::store::write::writer::Writer;
+use crate::store::writer::Writer;
 
 /// The pause after a failure doubles from the first of these to the second.
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);

@@ -16,15 +16,14 @@
 //!    still has the expected name, so either the mark or the final name succeeds, but never both.
 //! 2. A keyspace that is seen to be marked is dropped.
 
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use strandline_engine::{KeyspaceId, Rename, Renaming, View};
 
 use crate::keys::layout::Layout;
-use crate::store::write::writer::Writer;
-use crate::store::write::{Action, Write, is_internal, lock};
+use crate::store::write::{Action, Write, is_internal};
+use crate::store::writer::Writer;
 use crate::{Error, Result};
 
 /// The name of a temporary keyspace is `strandline.temporary.NODE.TOKEN.FUTURE_NAME.`, where the
@@ -36,29 +35,6 @@ const LOCAL_NODE: u64 = 0;
 
 /// Ends the name of a marked keyspace.
 const MARK: char = '~';
-
-/// The state of the temporary keyspaces in one process.
-#[derive(Default)]
-pub(crate) struct Temporaries {
-    in_use: Mutex<BTreeSet<String>>,
-    /// An applied index at which there were no temporary keyspaces. An idle store stays at that
-    /// index, and so does not search again.
-    none_at: AtomicU64,
-    /// The sequence number of the last mark or drop that `discard` has proposed.
-    #[cfg(feature = "replicated")]
-    proposed: AtomicU64,
-}
-
-impl Temporaries {
-    /// Protects a keyspace that is about to be created.
-    pub(crate) fn hold(&self, name: &str) {
-        lock(&self.in_use).insert(name.into());
-    }
-
-    pub(crate) fn release(&self, name: &str) {
-        lock(&self.in_use).remove(name);
-    }
-}
 
 /// Returns the name that a keyspace has once it is marked, and the write that marks it.
 pub(crate) fn mark(keyspace: KeyspaceId, name: &str) -> Result<(String, Write)> {
@@ -108,7 +84,7 @@ pub(crate) fn discard(writer: &Writer) -> Result<()> {
 
 /// Returns the write that marks or drops each abandoned keyspace.
 fn next_writes(writer: &Writer) -> Result<Vec<Arc<Write>>> {
-    let Temporaries { in_use, none_at, .. } = writer.temporaries();
+    let none_at = &writer.temporaries().none_at;
     let view = writer.engine().view();
     if none_at.load(Ordering::Relaxed) == view.index().0 {
         return Ok(Vec::new());
@@ -121,7 +97,7 @@ fn next_writes(writer: &Writer) -> Result<Vec<Arc<Write>>> {
     let mut writes = Vec::new();
     for (id, name, owner) in found {
         let is_abandoned = if owner == own_node(writer) {
-            !lock(in_use).contains(name.trim_end_matches(MARK))
+            !writer.temporaries().is_held(name.trim_end_matches(MARK))
         } else {
             has_left(writer, owner)
         };

@@ -26,12 +26,12 @@ use strandline_engine as engine;
 use strandline_engine::{Entry, EntryKind, Erasure, GroupId, Index, OpKind, TableHolder};
 
 use super::feeds::SkipEmpty;
-use super::sweep::expiring_keyspaces;
 use super::{abandoned, purge};
 use crate::store::Store;
+use crate::store::backlog::sweep::expiring_keyspaces;
 use crate::store::log::Log;
-use crate::store::write::waiting;
-use crate::store::write::writer::Writer;
+use crate::store::waiting;
+use crate::store::writer::Writer;
 use crate::{Error, Holder, Position, Result};
 
 /// How long each step waits for a holder to let go. Ordinary reads and transactions end within it.

@@ -4,8 +4,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`sweep`] | finds the keyspaces that have expired keys |
-//! | [`purge`] | deletes those keys |
+//! | [`purge`] | deletes expired keys |
 //! | [`orphans`] | removes the rows that deleted keys have left in the index of deadlines |
 //! | [`abandoned`] | drops the temporary keyspaces of interrupted ingestions and copies |
 //!
@@ -19,4 +18,3 @@ pub(crate) mod erase;
 pub(crate) mod feeds;
 pub(crate) mod orphans;
 pub(crate) mod purge;
-pub(crate) mod sweep;

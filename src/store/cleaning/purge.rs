@@ -23,17 +23,18 @@ use strandline_disk::pool::{Job, JobClass, Next};
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read};
 
-use super::sweep::expiring_keyspaces;
 use super::{abandoned, orphans};
 use crate::keys::layout::{
     Deadline, Layout, due_bounds, index_key, indexed_deadline, split_index_key,
 };
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
+use crate::store::backlog::sweep::expiring_keyspaces;
+use crate::store::backlog::{STEP_ROWS, STEP_SIZE};
 use crate::store::log::Appended;
 use crate::store::write::history::ReadSet;
-use crate::store::write::writer::Writer;
 use crate::store::write::{Action, OnConflict, Reads, Write};
+use crate::store::writer::Writer;
 use crate::{Error, Result};
 
 /// How often the job looks for expired keys.
@@ -41,10 +42,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after a step that has to be repeated, or whose proposal is on its way.
 const PAUSE: Duration = Duration::from_millis(10);
-
-/// A step ends after this many index rows, or after it has read this many bytes.
-pub(super) const STEP_ROWS: usize = 1024;
-pub(super) const STEP_SIZE: usize = 4 << 20;
 
 /// `delete_expired` gives up after this many conflicts in a row.
 const CONFLICTS_MAX: usize = 1000;

@@ -47,11 +47,11 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use strandline_disk::sync::lock;
 use strandline_disk::{Disk, File, OpenMode, canary, finish_removals, flush_names, remove_name};
 use strandline_engine as engine;
 use strandline_engine::Index;
 
-use crate::store::write::lock;
 use crate::{Error, Result, StorageError};
 
 /// The name of a file is this prefix, the version, the page cache, the salt, and a number.

@@ -8,7 +8,7 @@ use strandline_node::{MemberRole, Node, NodeId, PeerStatus, Status, TICK};
 
 use crate::store::replicated_log::ReplicatedLog;
 use crate::store::replicated_log::host::RealHost;
-use crate::store::write::waiting;
+use crate::store::waiting;
 use crate::{Error, Problem, ProblemKind, Severity};
 
 /// An election ends well within this time.

@@ -12,7 +12,7 @@ use strandline_engine::monitoring::{Faults, Histogram, is_low, slow_sync_ms};
 use strandline_engine::{Engine, GroupId, Index};
 
 use super::TICK;
-use crate::store::write::writer::Writer;
+use crate::store::writer::Writer;
 use crate::{Problem, ProblemKind, Severity};
 
 /// How long the median of one second's syncs counts, if no later one ends. A very slow disk

@@ -35,7 +35,7 @@ use self::examiner::Examiner;
 #[cfg(feature = "backup")]
 use super::backups::Backups;
 use super::write::Write;
-use super::write::writer::Writer;
+use super::writer::Writer;
 use crate::{Options, Position, Problem, ProblemKind, Result, Severity};
 
 const TICK: Duration = Duration::from_secs(1);

@@ -15,7 +15,7 @@ use strandline_replication::group::{DelayReport, TimeUncertainty};
 
 use super::format::Reply;
 use super::window::{WINDOW_SIZE_MAX, WINDOW_SIZE_MIN};
-use crate::store::log::Wait;
+use crate::store::waiting::Wait;
 use crate::{Error, Leadership, Result};
 
 /// The Raft node below a store. Most methods stand for those of [`GroupHandle`]. A cluster test

@@ -1,6 +1,6 @@
 //! Carries the writes of a replicated store through its Raft group.
 //!
-//! [`replicated`](crate::replicated) is the public interface. The [writer](crate::store::write::writer)
+//! [`replicated`](crate::replicated) is the public interface. The [writer](crate::store::writer)
 //! and the change feed use this module through [`ReplicatedLog`]. Each write becomes one *request*,
 //! which takes this path:
 //!
@@ -51,8 +51,8 @@ use self::host::{Host, RealHost};
 use self::proof::Proof;
 use self::proposer::{Proposer, Ticket};
 use crate::keys::overlay::Layered;
+use crate::store::waiting::block_on;
 use crate::store::write::key_locks::{Claim, LockId};
-use crate::store::write::waiting::block_on;
 use crate::store::write::{Action, Write, lock};
 use crate::{Error, Position, Result, StorageError};
 

@@ -24,9 +24,9 @@ use strandline_node::{GroupId, MemberRole, Node, NodeId, service};
 
 use super::format::Input;
 use super::host::RealHost;
+use crate::store::waiting::block_on;
 use crate::store::write::ingestion_space::{IngestionSpace, Offer, Staged};
 use crate::store::write::lock;
-use crate::store::write::waiting::block_on;
 use crate::{Error, Result, StorageError};
 
 /// The interval at which the replicas are asked whether they have their tables.

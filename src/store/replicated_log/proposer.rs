@@ -59,7 +59,7 @@ use super::sessions::client::{BACKLOG_LEN_MAX, Session, Setback};
 use super::sessions::upkeep::Schedule;
 use super::window::{self, Next, Window};
 use crate::keys::layout::Layout;
-use crate::store::write::waiting::{self, block_on};
+use crate::store::waiting::{self, block_on};
 use crate::store::write::{Action, Write, lock};
 use crate::{CommandError, Error, Leadership, Position, Result};
 

@@ -31,7 +31,8 @@ use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use super::history::{ReadSet, WriteSet};
-use super::{lock, waiting};
+use super::lock;
+use crate::store::waiting;
 
 /// The shortest time limit of a lock. It is far more than a short transaction or a write needs.
 pub(crate) const TIME_LIMIT_MIN: Duration = Duration::from_millis(100);

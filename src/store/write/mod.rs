@@ -1,19 +1,16 @@
-//! The path of a write to the log, and the types that describe it.
+//! The types that describe a write, and the state with which the writer validates it.
 //!
 //! Every batch, transaction, command and change of keyspaces becomes a [`Write`].
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`writer`] | orders and validates all writes, and appends them to the log |
 //! | [`history`] | the keys of recent writes, against which transactions are validated |
 //! | `last_writes` | an index of those keys, for the time in which many transactions are open |
 //! | [`binding`] | detects a handle whose keyspace has been replaced |
 //! | [`groups`] | lets one thread commit the small writes of several |
 //! | [`key_locks`] | the locks on keys, with a time limit, that keep a transaction from starving |
 //! | [`command`] | the commands of a program's state machine, and the pending writes that they read |
-//! | `local_commands` | runs those commands in a store without replication |
 //! | `ingestion_space` | reserves the disk space for an ingestion |
-//! | [`waiting`] | the periodic sync, and blocking that also works in a simulation |
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -36,9 +33,6 @@ pub(crate) mod history;
 pub(crate) mod ingestion_space;
 pub(crate) mod key_locks;
 mod last_writes;
-mod local_commands;
-pub(crate) mod waiting;
-pub(crate) mod writer;
 
 /// The keyspace in which a replicated store keeps its own records. Programs never see it.
 pub(crate) const INTERNAL_KEYSPACE: &str = "strandline.internal";

@@ -27,9 +27,9 @@ use strandline_simulation::world::time::{Clock, Time};
 use super::audit::ProcessId;
 use super::holdups::Holdups;
 use super::program::Run;
-use crate::store::log::Wait;
 use crate::store::replicated_log::format::Reply;
 use crate::store::replicated_log::host::{CheckReply, Host, RealHost, window_size_for};
+use crate::store::waiting::Wait;
 use crate::store::write::lock;
 use crate::{Error, Leadership, Result};
 

@@ -23,8 +23,8 @@ use super::host::SimulatedHost;
 use super::process::{Client, Process};
 use super::types::Types;
 use crate::store::replicated_log::host::Host;
+use crate::store::waiting::{block_on, sleep};
 use crate::store::write::lock;
-use crate::store::write::waiting::{block_on, sleep};
 use crate::testing::Stop;
 use crate::{Db, Machine, MachineHandle, Options};
 

@@ -15,7 +15,7 @@ use crate::store::replicated_log::sessions::client::BACKLOG_LEN_MAX;
 use crate::store::replicated_log::window::{WINDOW_SIZE_MAX, cost};
 use crate::store::write::history::WriteSet;
 use crate::store::write::key_locks::Claim;
-use crate::store::write::writer::Writer;
+use crate::store::writer::Writer;
 
 fn put(key: usize) -> Arc<Write> {
     let mut batch = engine::Batch::new();

@@ -20,7 +20,7 @@ use super::handler::tests::Log;
 use super::handler::{HandlerState, RequestHandler};
 use super::host::{Host, RealHost};
 use super::proposer::{Proposer, Ticket};
-use crate::store::log::Wait;
+use crate::store::waiting::Wait;
 use crate::store::write::command::{self, Command};
 use crate::store::write::{Action, Write, lock};
 use crate::{CommandError, Error, Leadership, Result};
@@ -367,7 +367,7 @@ fn the_canaries_of_commands_are_caught() {
 #[test]
 fn a_guessed_time_neither_deletes_a_key_early_nor_shortens_its_life() {
     use crate::store::cleaning::purge::confirmed_ms;
-    use crate::store::write::writer::Writer;
+    use crate::store::writer::Writer;
 
     let group = Group::open(&SimulatedDisk::new(1));
     let process = group.start_process(1);

@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex};
 
 use strandline_engine::{Engine, Index};
 
-use super::command::{Command, Context, Effect, MachineSlot, PendingWrites};
-use super::history::History;
-use super::{Write, lock};
 use crate::keys::overlay::Layered;
 use crate::store::log::LOCAL_TERM;
+use crate::store::write::command::{Command, Context, Effect, MachineSlot, PendingWrites};
+use crate::store::write::history::History;
+use crate::store::write::{Write, lock};
 use crate::{Error, Result};
 
 /// A command reads the pending writes from a copy. Once that copy has this many bytes, the command

@@ -13,16 +13,18 @@ use std::time::{Duration, Instant};
 
 use event_listener::Event;
 use strandline_disk::pool::{Job, JobClass, Next};
+use strandline_disk::sync::lock;
 #[cfg(feature = "simulation")]
 use strandline_simulation::scheduler::Scheduler;
 use strandline_wal::Wal;
 
 use crate::Result;
-use crate::store::write::lock;
 
 /// A sync starts early once this many bytes wait for it. The WAL can then reuse its buffers and the
 /// journal its pages, whereas new memory would make writes wait for page faults.
 const UNSYNCED_LEN_MAX: usize = 2 << 20;
+
+pub(crate) type Wait<'a, T = ()> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Syncs the WAL at most one interval after the first write that has not been synced. This bounds
 /// the writes at `Durability::Memory` that a power cut can lose.

@@ -63,6 +63,8 @@
 //! Lock order: a permit of `groups`, `order`, the log's lock, `history`, `snapshots`, the wait
 //! queue in `key_locks`.
 
+mod local_commands;
+
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -74,25 +76,25 @@ use strandline_disk::{Disk, canary};
 use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceCommand, KeyspaceId, PendingBatch, Read, View, Worked};
 
-use super::binding::Binding;
-use super::command::{Command, MachineSlot};
-use super::groups::{self, Groups, Limits, Role};
-use super::history::{History, ReadSet, Snapshots, Watch, WriteSet};
-use super::ingestion_space::IngestionSpace;
-use super::key_locks::{Claim, KeyLocks, LockId, TIME_LIMIT_MIN};
-use super::local_commands::LocalCommands;
-use super::waiting::{self, PeriodicSync};
-use super::{Action, OnConflict, Reads, Write, command_of, lock};
+use self::local_commands::LocalCommands;
 use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
-use crate::store::cleaning::abandoned::Temporaries;
-use crate::store::cleaning::orphans::{self, Orphans};
-use crate::store::cleaning::sweep::Sweep;
+use crate::store::backlog::laps::{self, Orphans};
+use crate::store::backlog::sweep::Sweep;
+use crate::store::backlog::temporaries::Temporaries;
 use crate::store::gap::Gap;
 use crate::store::journal::Journal;
 use crate::store::listeners::Listeners;
-use crate::store::log::{Appended, Log, Wait};
+use crate::store::log::{Appended, Log};
 use crate::store::seen_expired::SeenExpired;
+use crate::store::waiting::{self, PeriodicSync, Wait};
+use crate::store::write::binding::Binding;
+use crate::store::write::command::{Command, MachineSlot};
+use crate::store::write::groups::{self, Groups, Limits, Role};
+use crate::store::write::history::{History, ReadSet, Snapshots, Watch, WriteSet};
+use crate::store::write::ingestion_space::IngestionSpace;
+use crate::store::write::key_locks::{Claim, KeyLocks, LockId, TIME_LIMIT_MIN};
+use crate::store::write::{Action, OnConflict, Reads, Write, command_of, lock};
 use crate::{Durability, Error, Options, Position, Result};
 
 /// A key lock that is announced to all nodes needs time to be granted, and its holder to commit. It
@@ -437,7 +439,7 @@ impl Writer {
         loop {
             let (permit, write_set) = first.take().unzip();
             let write_set = write_set.unwrap_or_else(|| WriteSet::of(&write));
-            let credits = orphans::credits_of(&write);
+            let credits = laps::credits_of(&write);
 
             let order = self.lock_order(write.reads.is_none() && !is_catalogue(&write));
             let Err(obstacle) = self.validate(&write, &write_set, claims) else {
@@ -487,7 +489,7 @@ impl Writer {
         }
 
         let write_set = WriteSet::of(write);
-        let credits = orphans::credits_of(write);
+        let credits = laps::credits_of(write);
         let order = self.try_lock_order(write.reads.is_none())?;
         match self.validate(write, &write_set, Claims::Respect) {
             Ok(()) => {}
@@ -887,7 +889,7 @@ impl Writer {
                 members.iter().any(|earlier: &Member<'_>| reads.set.intersects(&earlier.write_set))
             });
             if !is_changed_in_group || canary!("library/conflict-in-group-ignored") {
-                let credits = orphans::credits_of(write);
+                let credits = laps::credits_of(write);
                 members.push(Member { position, write, batch, write_set, credits });
             }
         }
@@ -960,7 +962,7 @@ impl Writer {
         let write_set = WriteSet::of(&write);
         self.key_locks.contest(&write_set);
         match self.validate(&write, &write_set, Claims::Ignore) {
-            Ok(()) => self.append_in_order(&write, write_set, orphans::credits_of(&write), order),
+            Ok(()) => self.append_in_order(&write, write_set, laps::credits_of(&write), order),
             Err(Obstacle::Invalid(error)) => Err(error),
             Err(_) => unreachable!("a command writes a batch without reads"),
         }

@@ -1,7 +1,7 @@
 //! Decides which threads open their stores on the disk of a crash test.
 //!
 //! `Options::open`, checkpoints and restores call `disk_for`, so that the code under test needs no
-//! change.
+//! change. The module `testing` provides the disk.
 //!
 //! Other tests run in the same process and must keep the real disk, so each crash test has a *mark*
 //! that its threads carry. Rust has no thread-local value that a new thread inherits. Linux does
@@ -11,12 +11,14 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
 
-use super::{TestDisk, resolve};
-use crate::store::write::lock;
+use strandline_disk::sync::lock;
+use strandline_disk::{Disk, SimulatedDisk};
+
+use crate::{Db, Options, Result};
 
 /// The default timer slack of Linux, in nanoseconds. The marks follow it.
 const SLACK_DEFAULT: u32 = 50_000;
@@ -31,23 +33,40 @@ thread_local! {
     static MARK: Cell<Option<u32>> = const { Cell::new(None) };
 }
 
+type Open = dyn Fn(&Path, &Options) -> Result<Db> + Send + Sync;
+
+/// The simulated disk that takes the place of the real one.
+#[derive(Clone)]
+pub(crate) struct Substitute {
+    pub disk: Arc<SimulatedDisk>,
+    /// Opens a store on it, which the test then knows of.
+    pub open: Arc<Open>,
+}
+
+impl Substitute {
+    /// Returns a handle that stops working when the simulated process ends.
+    pub(crate) fn mount(&self) -> Arc<dyn Disk> {
+        self.disk.mount()
+    }
+}
+
 #[derive(Default)]
 struct Test {
     /// The disk of the current call of the workload or the check.
-    disk: Option<TestDisk>,
+    disk: Option<Substitute>,
     /// The directories that any thread has opened on the real disk since the test began.
     real_paths: BTreeSet<PathBuf>,
 }
 
 /// While this exists, the current thread and those that it starts belong to one crash test.
-pub(super) struct Scope {
+pub(crate) struct Scope {
     mark: u32,
     outer_mark: Option<u32>,
     outer_slack: Option<u32>,
 }
 
 impl Scope {
-    pub(super) fn enter() -> Self {
+    pub(crate) fn enter() -> Self {
         let mark = SLACK_DEFAULT + 1 + MARKS.fetch_add(1, Ordering::Relaxed);
         lock(&TESTS).insert(mark, Test::default());
 
@@ -58,11 +77,11 @@ impl Scope {
         Self { mark, outer_mark: MARK.replace(Some(mark)), outer_slack }
     }
 
-    pub(super) fn use_disk(&self, disk: &TestDisk) {
-        self.with_test(|test| test.disk.replace(disk.clone()));
+    pub(crate) fn use_disk(&self, disk: Substitute) {
+        self.with_test(|test| test.disk.replace(disk));
     }
 
-    pub(super) fn was_opened_on_real_disk(&self, path: &Path) -> bool {
+    pub(crate) fn was_opened_on_real_disk(&self, path: &Path) -> bool {
         self.with_test(|test| test.real_paths.contains(path))
     }
 
@@ -83,7 +102,7 @@ impl Drop for Scope {
 
 /// Returns the disk of the current thread's crash test. Without one, the caller opens `path` on the
 /// real disk, and the running tests take note of that.
-pub(crate) fn disk_for(path: &Path) -> Option<TestDisk> {
+pub(crate) fn disk_for(path: &Path) -> Option<Substitute> {
     let disk = current_disk();
     if disk.is_none() && has_any_test_run() {
         let path = resolve(path);
@@ -99,7 +118,7 @@ pub fn is_running() -> bool {
     current_disk().is_some()
 }
 
-fn current_disk() -> Option<TestDisk> {
+fn current_disk() -> Option<Substitute> {
     if !has_any_test_run() {
         return None;
     }
@@ -111,6 +130,33 @@ fn current_disk() -> Option<TestDisk> {
 /// programs a system call, and a lock that a `fork` could leave locked.
 fn has_any_test_run() -> bool {
     MARKS.load(Ordering::Relaxed) > 0
+}
+
+#[cfg(feature = "replicated")]
+pub(crate) fn replication_refused() -> crate::Error {
+    let reason = "a crash test cannot open a replicated store; use `testing::cluster_test`, which \
+                  needs the feature `simulation`";
+    crate::Error::InvalidArgument(reason.into())
+}
+
+/// Returns the one name of a directory on a simulated disk, which has no working directory and no
+/// `..`.
+pub(crate) fn resolve(path: &Path) -> PathBuf {
+    let mut resolved = PathBuf::new();
+    for component in std::path::absolute(path).as_deref().unwrap_or(path).components() {
+        if component == Component::ParentDir {
+            resolved.pop();
+        } else {
+            resolved.push(component);
+        }
+    }
+    resolved
+}
+
+/// Returns the id for a new WAL on a simulated disk. A random one would make the bytes on disk
+/// differ between runs.
+pub(crate) fn log_id(dir: &Path) -> u64 {
+    u64::from(crc32fast::hash(dir.as_os_str().as_encoded_bytes())) + 1
 }
 
 #[cfg(target_os = "linux")]
