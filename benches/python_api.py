@@ -21,7 +21,6 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import rocksdict  # type: ignore[import-not-found, unused-ignore]
-
 import strandline
 import strandline.aio
 

@@ -24,7 +24,7 @@
 //! | [`cold_reads`] | runs the async reads that need the disk in background jobs |
 //! | [`cleaning`] | deletes expired and abandoned data |
 //! | [`resume`] | lets a local store continue after a disk error |
-//! | [`backlog`] | what the cleaning has yet to do, which the writer keeps track of |
+//! | [`backlog`] | the unfinished work of the cleaning, which the writer adds to |
 //! | [`catch_up`] | lets a read-only store follow the writer in another process |
 //! | [`clock`] | notices when the clock is set back, and keeps the time of commands from following it |
 //! | [`expiry`] | decides whether a key that a read has found has expired |

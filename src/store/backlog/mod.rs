@@ -1,4 +1,4 @@
-//! What the [cleaning](super::cleaning) has yet to do. The writer holds this state, and adds to it.
+//! The unfinished work of the [cleaning](super::cleaning). The writer holds it, and adds to it.
 //!
 //! | module | purpose |
 //! |---|---|
