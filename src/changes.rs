@@ -263,10 +263,26 @@ pub struct ChangeFeed<K = Bytes, V = Bytes> {
     /// its `Unavailable` error. It is kept between calls, so that short calls add up to the request
     /// timeout. The mutex only keeps the feed `Sync`.
     probe: Mutex<Option<Probe>>,
+    /// A request for the entries after an index, which only other nodes have. It is kept between
+    /// calls, so that short calls make progress.
+    fetch: Mutex<Option<(Position, Fetch)>>,
+    /// How far the feed has read back for the next `JOIN`, and the fragments that it has found.
+    missed: Option<(Position, Vec<Vec<u8>>)>,
     types: PhantomData<fn() -> (K, V)>,
 }
 
 type Probe = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
+
+/// Yields entries from another node. There are none if they are gone.
+type Fetch = Pin<Box<dyn Future<Output = Result<Vec<Vec<u8>>>> + Send>>;
+
+/// What a call does if the feed needs entries from another node.
+#[derive(Clone, Copy)]
+enum OnFetch {
+    Block,
+    /// It returns nothing for now. The caller waits for [`ChangeFeed::poll_fetch`].
+    Return,
+}
 
 type CommitOf<K, V> = Commit<<K as KeyType>::Owned, <V as ValueType>::Owned>;
 type ChangeOf<K, V> = Change<<K as KeyType>::Owned, <V as ValueType>::Owned>;
@@ -309,11 +325,11 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         let is_dropped = only.is_some_and(|keyspace| store.check_keyspace(keyspace).is_err());
         let end = is_dropped.then(|| Position(store.applied().0));
         let bookmark = store.feeds().register(index, only);
-        let feed = Self { position: Position(index.0), end, gap, ..Self::at(store, bookmark) };
+        let mut feed = Self { position: Position(index.0), end, gap, ..Self::at(store, bookmark) };
 
         // Only the other replicas can tell whether the commits before this node's log are gone.
         if index.0 < oldest.0 {
-            feed.read_entries(feed.position).map_err(|error| feed.for_program(error))?;
+            feed.read_ahead(OnFetch::Block).map_err(|error| feed.for_program(error))?;
         }
         Ok(feed)
     }
@@ -330,6 +346,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             bookmark,
             end: None,
             probe: Mutex::default(),
+            fetch: Mutex::default(),
+            missed: None,
             types: PhantomData,
         }
     }
@@ -384,7 +402,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     /// that the others may have commits which it lacks. Call again to keep waiting. The same
     /// holds if it has to fetch retained commits, and no other node answers.
     pub fn try_next(&mut self) -> Result<Option<Commit<K::Owned, V::Owned>>> {
-        let commit = self.next_on_this_node()?;
+        let commit = self.next_on_this_node(OnFetch::Block)?;
         if commit.is_none()
             && let Poll::Ready(contact) = self.poll_contact(&mut Context::from_waker(Waker::noop()))
         {
@@ -412,8 +430,16 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         Poll::Ready(outcome)
     }
 
+    /// Is ready once a fetch has ended. Its result is kept for the next read.
+    fn poll_fetch(&self, context: &mut Context<'_>) -> Poll<()> {
+        let mut fetch = lock(&self.fetch);
+        let Some((_, entries)) = &mut *fetch else { return Poll::Pending };
+        *entries = Box::pin(std::future::ready(ready!(entries.as_mut().poll(context))));
+        Poll::Ready(())
+    }
+
     /// Returns the next commit that this node has.
-    fn next_on_this_node(&mut self) -> Result<Option<Commit<K::Owned, V::Owned>>> {
+    fn next_on_this_node(&mut self, on_fetch: OnFetch) -> Result<Option<CommitOf<K, V>>> {
         self.store.lifecycle().check()?;
         loop {
             if let Some(keyspace) = self.only
@@ -424,7 +450,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
 
             // After a recovery, the next entry may be of either history.
             let passed = if self.store.gap() == self.gap {
-                self.pass_entry()
+                self.pass_entry(on_fetch)
             } else {
                 let oldest = Position(self.store.applied().0);
                 Err(Error::ChangesTrimmed { position: self.position, oldest })
@@ -442,9 +468,9 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     }
 
     /// Advances by one entry and returns its changes, unless this node has no further entry.
-    fn pass_entry(&mut self) -> Result<Option<CommitOf<K, V>>> {
+    fn pass_entry(&mut self, on_fetch: OnFetch) -> Result<Option<CommitOf<K, V>>> {
         if self.entries.is_empty() {
-            self.read_ahead()?;
+            self.read_ahead(on_fetch)?;
         }
         let Some(entry) = self.entries.front() else { return Ok(None) };
 
@@ -458,7 +484,12 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             }
             EntryKind::JOIN => {
                 let join = Join::decode(entry.command)?;
-                let commit = self.decode(&join.entry(&entry, &self.join(&join, index)?))?;
+                let mut missed = self.missed.take();
+                let Some(command) = self.join(&join, index, &mut missed, on_fetch)? else {
+                    self.missed = missed;
+                    return Ok(None);
+                };
+                let commit = self.decode(&join.entry(&entry, &command))?;
                 self.fragments.clear();
                 commit
             }
@@ -484,14 +515,14 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     }
 
     /// Fills `entries`, which is empty.
-    fn read_ahead(&mut self) -> Result<()> {
+    fn read_ahead(&mut self, on_fetch: OnFetch) -> Result<()> {
         loop {
             self.position = Position(self.bookmark.read().0);
-            match self.read_entries(self.position) {
+            match self.read_entries(self.position, on_fetch) {
                 // An erasure has skipped entries for this feed and trimmed them meanwhile.
                 Err(_) if self.bookmark.read().0 > self.position.0 => {}
                 entries => {
-                    self.entries = entries?;
+                    self.entries = entries?.unwrap_or_default();
                     self.bookmark.advance(Index(self.position.0 + self.entries.len() as u64));
                     return Ok(());
                 }
@@ -499,7 +530,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         }
     }
 
-    /// Like [`try_next`](Self::try_next), but waits up to `timeout` for a commit.
+    /// Like [`try_next`](Self::try_next), but waits up to `timeout` for a commit. That includes the
+    /// time to fetch it from another node, which the next call continues.
     ///
     /// # Errors
     ///
@@ -512,7 +544,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     }
 
     /// Waits for the next commit, on any async runtime. Dropping the future loses no commit. A feed
-    /// that is far behind reads the disk or asks another node, which blocks.
+    /// that is far behind reads the disk, which blocks.
     ///
     /// # Errors
     ///
@@ -525,21 +557,27 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             // Listen before looking, so that a commit or an election in between is not missed.
             let mut committed = writer.listen();
             let mut role_changed = writer.listen_to_leadership();
-            if let Some(commit) = self.next_on_this_node()? {
+            if let Some(commit) = self.next_on_this_node(OnFetch::Return)? {
                 return Ok(commit);
             }
 
             let woken = poll_fn(|context| {
                 let has_news = committed.as_mut().poll(context).is_ready()
-                    || role_changed.as_mut().poll(context).is_ready();
+                    || role_changed.as_mut().poll(context).is_ready()
+                    || self.poll_fetch(context).is_ready();
                 if has_news { Poll::Ready(Ok(())) } else { self.poll_contact(context) }
             });
             woken.await?;
         }
     }
 
-    /// Copies the next committed entries out of the WAL.
-    fn read_entries(&self, after: Position) -> Result<VecDeque<Vec<u8>>> {
+    /// Copies the next committed entries out of the WAL. Returns `None` while they are fetched.
+    fn read_entries(
+        &self,
+        after: Position,
+        on_fetch: OnFetch,
+    ) -> Result<Option<VecDeque<Vec<u8>>>> {
+        let earlier = lock(&self.fetch).take().filter(|(wanted, _)| *wanted == after);
         let writer = self.store.writer()?;
         let engine = writer.engine();
         let trimmed = |first: u64| Error::ChangesTrimmed {
@@ -549,39 +587,56 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
 
         let first = engine.log().first().0;
         if after.0 + 1 < first {
-            #[cfg(feature = "replicated")]
-            if let Some(replica) = writer.log().replica()
-                && let Some(entries) = replica.fetch_retained(Index(after.0), Index(first - 1))?
-            {
-                return Ok(entries.into());
-            }
-            return Err(trimmed(first));
+            let last = Index(first - 1);
+            let entries = match on_fetch {
+                OnFetch::Block => fetch_blocking(&self.store, Index(after.0), last)?,
+                OnFetch::Return => {
+                    let start = || (after, start_fetch(&self.store, Index(after.0), last));
+                    let mut fetch = earlier.unwrap_or_else(start);
+                    let polled = fetch.1.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+                    let Poll::Ready(entries) = polled else {
+                        *lock(&self.fetch) = Some(fetch);
+                        return Ok(None);
+                    };
+                    entries?
+                }
+            };
+            return if entries.is_empty() { Err(trimmed(first)) } else { Ok(Some(entries.into())) };
         }
 
         match engine.read_log(Index(after.0), writer.committed()?, READ_AHEAD_LEN) {
             Err(engine::Error::Wal(strandline_wal::Error::OutOfRange { first, .. })) => {
                 Err(trimmed(first))
             }
-            entries => Ok(entries?.into()),
+            entries => Ok(Some(entries?.into())),
         }
     }
 
-    /// Returns the whole command of the `JOIN` entry at `index`.
-    fn join(&self, join: &Join, index: Index) -> Result<Vec<u8>> {
+    /// Returns the whole command of the `JOIN` entry at `index`, or `None` while fragments are
+    /// fetched. `missed` then has the progress, for the next call.
+    fn join(
+        &self,
+        join: &Join,
+        index: Index,
+        missed: &mut Option<(Position, Vec<Vec<u8>>)>,
+        on_fetch: OnFetch,
+    ) -> Result<Option<Vec<u8>>> {
         if self.fragments.contains_key(&join.first) {
-            return Ok(join.concatenate(self.fragments.range(join.first..).map(|kept| Ok(kept.1)))?);
+            let fragments = self.fragments.range(join.first..).map(|kept| Ok(kept.1));
+            return Ok(Some(join.concatenate(fragments)?));
         }
 
         // The feed was started after the first fragment, so it has to read them from the WAL.
-        let mut fragments = Vec::new();
-        let mut last = Position(join.first.0.saturating_sub(1));
+        let (last, fragments) =
+            missed.get_or_insert_with(|| (Position(join.first.0.saturating_sub(1)), Vec::new()));
         while last.0 < index.0 && fragments.len() < join.count as usize {
-            let entries = self.read_entries(last).map_err(|error| match error {
+            let entries = self.read_entries(*last, on_fetch).map_err(|error| match error {
                 Error::ChangesTrimmed { position, .. } => {
                     Error::ChangesTrimmed { position, oldest: Position(index.0) }
                 }
                 error => error,
             })?;
+            let Some(entries) = entries else { return Ok(None) };
             if entries.is_empty() {
                 break;
             }
@@ -594,7 +649,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
                 }
             }
         }
-        Ok(join.concatenate(fragments.iter().map(Ok))?)
+        Ok(Some(join.concatenate(fragments.iter().map(Ok))?))
     }
 
     /// Returns the changes of an entry. There are none if it is internal or had no effect.
@@ -763,12 +818,42 @@ pub(crate) fn skip_empty_entries(store: &Arc<Store>, bookmark: &Bookmark, last: 
 
     // After an error the bookmark stays, so that the feed itself reports it.
     while feed.position.0 < last.0
-        && feed.pass_entry().is_ok_and(|commit| commit.is_some_and(|one| one.changes.is_empty()))
+        && feed
+            .pass_entry(OnFetch::Block)
+            .is_ok_and(|commit| commit.is_some_and(|one| one.changes.is_empty()))
     {
         if feed.fragments.is_empty() {
             bookmark.advance(Index(feed.position.0));
         }
     }
+}
+
+/// Fetches some of the entries after `after`, up to `last`, which precede this node's log.
+#[cfg_attr(not(feature = "replicated"), allow(unused_variables))]
+fn fetch_blocking(store: &Store, after: Index, last: Index) -> Result<Vec<Vec<u8>>> {
+    #[cfg(feature = "replicated")]
+    if let Some(replica) = store.replica() {
+        return Ok(replica.fetch_retained(after, last)?.unwrap_or_default());
+    }
+    Ok(Vec::new())
+}
+
+/// Like [`fetch_blocking`], but returns a future.
+#[cfg_attr(not(feature = "replicated"), allow(unused_variables))]
+fn start_fetch(store: &Store, after: Index, last: Index) -> Fetch {
+    #[cfg(feature = "replicated")]
+    if let Some(host) = store.replica().and_then(|replica| replica.host().real()) {
+        let engine = host.group().engine();
+        let retained = engine.retained_entries();
+        if retained > 0 && after.0 >= engine.applied().0.saturating_sub(retained) {
+            // The state says which of the entries had an effect, so it must include them.
+            let last = last.min(engine.applied());
+            let node = host.node().clone();
+            let group = host.group().id();
+            return Box::pin(async move { Ok(node.fetch_old_entries(group, after, last).await?) });
+        }
+    }
+    Box::pin(std::future::ready(Ok(Vec::new())))
 }
 
 fn malformed(reason: String) -> Error {

@@ -79,7 +79,10 @@ class Feed(Iterator[Commit]):
         return commit
 
     def poll(self, timeout: float | None = 0) -> Commit | None:
-        """Returns the next commit, or `None` if there is none within `timeout` seconds."""
+        """Returns the next commit, or `None` if there is none within `timeout` seconds.
+
+        That includes the time in which a node that has just joined fetches it. The next call continues the fetch.
+        """
         found = self._feed.next(timeout)
         return None if found is None else to_commit(found)
 

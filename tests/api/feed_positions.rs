@@ -1,5 +1,7 @@
 //! A consumer of the change feed resumes at a saved position, after its cluster has changed.
 
+use std::time::Duration;
+
 use strandline::backup::{Point, Progress, Target};
 use strandline::replicated::{self, Node};
 use strandline::{Db, Error, Position};
@@ -33,6 +35,30 @@ fn a_node_that_has_just_joined_serves_the_retained_commits() {
     assert_eq!(expected.len(), 6);
     assert!(drain(second.changes(saved).unwrap()) == expected);
     assert!(matches!(second.changes(Position::START), Err(Error::ChangesTrimmed { .. })));
+
+    // A call without time to wait leaves its fetch to the next one. The second feed starts between
+    // the fragments of the large commit and their `JOIN`.
+    let mut feed = first.changes(saved).unwrap();
+    let [_, _, large] = [(); 3].map(|()| feed.try_next().unwrap().unwrap().position);
+    for (start, expected) in [(saved, &expected[..]), (Position(large.0 - 1), &expected[2..])] {
+        wait_for(|| {
+            let mut feed = second.changes(start).unwrap();
+            let mut calls = 0;
+            for changes in expected {
+                let commit = wait_for(|| {
+                    calls += 1;
+                    feed.next_timeout(Duration::ZERO).unwrap()
+                });
+                assert!(commit.changes == *changes);
+            }
+            (calls > expected.len()).then_some(())
+        });
+
+        let mut feed = second.changes(start).unwrap();
+        for changes in expected {
+            assert!(feed.next_timeout(crate::PATIENCE).unwrap().unwrap().changes == *changes);
+        }
+    }
 }
 
 /// Regression: new commits got the positions of the lost ones, and the consumer skipped them.
