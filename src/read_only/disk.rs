@@ -38,14 +38,26 @@ pub(super) struct CopyOnWrite {
     created: Mutex<BTreeSet<PathBuf>>,
     /// The number of tables that were opened.
     tables: AtomicUsize,
+    /// The tables that were not found.
+    missing: Mutex<BTreeSet<PathBuf>>,
     descriptors: Descriptors,
 }
 
 impl CopyOnWrite {
     pub(super) fn new(real: Arc<dyn Disk>, descriptors: Descriptors) -> Self {
         lock(&descriptors).retain(|file| file.strong_count() > 0);
-        let tables = AtomicUsize::new(0);
-        Self { real, changed: Mutex::default(), created: Mutex::default(), tables, descriptors }
+        Self {
+            real,
+            changed: Mutex::default(),
+            created: Mutex::default(),
+            tables: AtomicUsize::new(0),
+            missing: Mutex::default(),
+            descriptors,
+        }
+    }
+
+    pub(super) fn missing_tables(&self) -> BTreeSet<PathBuf> {
+        lock(&self.missing).clone()
     }
 
     /// Lets the next engine open as many tables as the first, which must have been dropped.
@@ -144,7 +156,11 @@ impl Disk for CopyOnWrite {
             }
             OpenMode::Write | OpenMode::Log => Ok(self.shadow(path)?),
             _ if self.is_changed(path) => Ok(self.shadow(path)?),
-            OpenMode::Immutable => self.open_table(path),
+            OpenMode::Immutable => self.open_table(path).inspect_err(|error| {
+                if error.is_not_found() {
+                    lock(&self.missing).insert(path.into());
+                }
+            }),
             _ => self.real.open(path, mode),
         }
     }

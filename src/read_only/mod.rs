@@ -17,6 +17,7 @@ mod disk;
 #[cfg(feature = "replicated")]
 mod replica;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -75,12 +76,23 @@ fn recover(
 
     let mut message = String::new();
     let mut repeats = 0;
+    let mut missing = BTreeSet::new();
     for attempt in 0..ATTEMPTS_MAX {
         let disk = Arc::new(CopyOnWrite::new(Arc::clone(real), Arc::clone(descriptors)));
 
         // The last argument makes a retry copy the newest WAL segments first, so that they cannot
         // change.
-        let error = match recover_once(disk, path, options, attempt > 0) {
+        let error = match recover_once(Arc::clone(&disk), path, options, attempt > 0) {
+            // An opening for salvage takes a missing table for lost, but a compaction may just have
+            // replaced it. It is lost only if a manifest that is read afterwards still lists it.
+            Ok(_)
+                if options.engine.engine.allows_lost_tables
+                    && !disk.missing_tables().is_subset(&missing) =>
+            {
+                missing.extend(disk.missing_tables());
+                message = "a table was removed".into();
+                continue;
+            }
             Ok(engine) => return Ok((engine, tail)),
             Err(error @ Error::Unavailable(_)) => return Err(error),
             Err(error) => error,
@@ -153,4 +165,93 @@ fn freeze_newest_segments(disk: &CopyOnWrite, log_dir: &Path) -> Result<()> {
         disk.freeze(path)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Mutex;
+
+    use strandline_disk::{File, Lock, OpenMode, Profile, SimulatedDisk, WriteQueue};
+    use strandline_wal::Result as DiskResult;
+
+    use super::*;
+    use crate::Db;
+    use crate::store::write::lock;
+    use crate::testing::TestDisk;
+
+    /// Has the writer replace its tables just before the reader opens the first one.
+    #[derive(Debug)]
+    struct Overtaken {
+        disk: Arc<dyn Disk>,
+        writer: Mutex<Option<Db>>,
+    }
+
+    impl Disk for Overtaken {
+        fn open(&self, path: &Path, mode: OpenMode) -> DiskResult<Arc<dyn File>> {
+            let is_table = path.extension() == Some("table".as_ref());
+            if let Some(writer) = lock(&self.writer).take_if(|_| is_table) {
+                writer.put("key", "new").unwrap();
+                writer.compact_range(..).unwrap();
+                assert!(!self.disk.exists(path)?);
+            }
+            self.disk.open(path, mode)
+        }
+
+        fn list(&self, dir: &Path) -> DiskResult<Vec<String>> {
+            self.disk.list(dir)
+        }
+
+        fn exists(&self, path: &Path) -> DiskResult<bool> {
+            self.disk.exists(path)
+        }
+
+        fn profile(&self) -> Profile {
+            self.disk.profile()
+        }
+
+        fn create_dir_all(&self, _: &Path) -> DiskResult<()> {
+            unreachable!("a reader changes nothing")
+        }
+
+        fn rename(&self, _: &Path, _: &Path) -> DiskResult<()> {
+            unreachable!("a reader changes nothing")
+        }
+
+        fn remove(&self, _: &Path) -> DiskResult<()> {
+            unreachable!("a reader changes nothing")
+        }
+
+        fn link(&self, _: &Path, _: &Path) -> DiskResult<()> {
+            unreachable!("a reader changes nothing")
+        }
+
+        fn sync_dir(&self, _: &Path) -> DiskResult<()> {
+            unreachable!("a reader changes nothing")
+        }
+
+        fn lock(&self, _: &Path) -> DiskResult<Box<dyn Lock>> {
+            unreachable!("a reader changes nothing")
+        }
+
+        fn write_queue(&self) -> DiskResult<Box<dyn WriteQueue>> {
+            unreachable!("a reader changes nothing")
+        }
+    }
+
+    #[test]
+    fn an_opening_for_salvage_does_not_take_a_compacted_table_for_lost() {
+        let disk = SimulatedDisk::new(1);
+        let writer = TestDisk::new(Arc::clone(&disk)).open("/db").unwrap();
+        writer.put("key", "old").unwrap();
+        writer.put("untouched", "").unwrap();
+        writer.compact_range(..).unwrap();
+
+        let mut options = Db::options().read_only(true);
+        options.engine = options.engine.for_salvage();
+        options.is_simulated = true;
+        let disk = Overtaken { disk: disk.mount(), writer: Some(writer.clone()).into() };
+        let reader = Db::of(open(Arc::new(disk), "/db".as_ref(), &options).unwrap().into());
+        assert!(reader.contains_key("untouched").unwrap());
+        assert_eq!(reader.get("key").unwrap().unwrap(), "new");
+    }
 }
