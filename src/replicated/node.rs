@@ -269,6 +269,14 @@ impl Node {
         let hosted = std::mem::take(&mut *lock(&self.0.stores));
         let stores: Vec<_> = hosted.values().filter_map(Weak::upgrade).collect();
 
+        // No store may accept a write after its last archiving. One whose own command makes this
+        // call stays open, because closing it fails.
+        for store in &stores {
+            if store.writer().is_ok_and(|writer| writer.machine().check_outside_command().is_ok()) {
+                store.lifecycle().close()?;
+            }
+        }
+
         // The stores archive their last commits at once, so that their waiting times overlap.
         for backups in stores.iter().filter_map(|store| store.monitor().backups()) {
             backups.begin_stop();

@@ -190,6 +190,34 @@ fn the_option_of_one_store_covers_all_stores_of_its_node() {
     node.close().unwrap();
 }
 
+/// Regression: while the first store was closing, the others accepted writes that no backup had.
+#[test]
+#[ignore = "slow"]
+fn a_closing_node_accepts_no_write_after_its_last_archiving() {
+    let cluster = Cluster::new(1);
+    let backups = cluster.dir(0);
+    let node = cluster.node(1);
+    let all = ["default", "last"].map(|name| node.store(name, &options(&backups, WEEK)).unwrap());
+    for db in &all {
+        wait_for(|| db.statistics().unwrap().last_backup);
+    }
+
+    let last = &all[1];
+    let written = std::thread::scope(|scope| {
+        let write = |key: &usize| last.put(key.to_string(), "").is_ok();
+        let writer = scope.spawn(move || (0..usize::MAX).take_while(write).count());
+        wait_for(|| last.get("0").unwrap());
+        node.close().unwrap();
+        writer.join().unwrap()
+    });
+
+    replicated::restore(&target_at(&backups), cluster.dir(2), &Point::Latest).unwrap();
+    let node = Node::open(cluster.dir(2), cluster.options(1)).unwrap();
+    let restored = store(&node, "last").iter().count();
+    // One write may have been under way when the closing began.
+    assert!(restored + 1 >= written, "{restored} of {written}");
+}
+
 #[test]
 #[ignore = "slow"]
 fn another_node_goes_on_with_the_backups_of_one_that_has_stopped() {
