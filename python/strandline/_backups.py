@@ -23,10 +23,12 @@ class Backup:
     """The id of the store. It is 1, unless a node has several."""
     time: float
     position: int
+    """The log index of its last entry, which `restore` accepts as `at`. It equals the store's position at the time,
+    except after a forced recovery, and in a restored store that has had no commit."""
     table_bytes: int
     """The size of its tables, including those that it shares with other backups."""
     archived_position: int
-    """The archived log restores any position from `position` up to this one."""
+    """The archived log restores any log index from `position` up to this one."""
     archived_time: float
 
 
