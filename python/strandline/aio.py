@@ -15,6 +15,7 @@ The attribute `blocking` has the same store or keyspace with all other calls. Pa
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeAlias, TypeVar, overload
 
@@ -42,6 +43,15 @@ _Async: TypeAlias = Coroutine[Any, Any, _T]
 def _check_keyspace(keyspace: object) -> None:
     if not isinstance(keyspace, Keyspace):
         _mappings.check_keyspace(keyspace)
+
+
+async def _outlast(retries: _native.Retries) -> None:
+    """Waits until the last attempt has an outcome, even if the task is cancelled again."""
+    with contextlib.suppress(Exception):
+        while True:
+            with contextlib.suppress(asyncio.CancelledError):
+                await store_call(retries.next())
+                return
 
 
 # The methods are ordinary functions that return coroutines. A call thus belongs to the transaction of the task that
@@ -288,15 +298,22 @@ class Keyspace(_Reads[K, V]):
     async def _retry(self, body: Callable[[Transaction[K, V]], Awaitable[_T]]) -> _T:
         retries = await store_call(self._begin_retries())
         failure: Exception | None = None
+        is_committing = False
         try:
             # An attempt may have read writes that never commit, so its outcome counts only once no other follows.
             while (handle := await store_call(retries.next())) is not None:
+                is_committing = False
                 try:
                     async with Transaction(handle) as tx:
                         result = await body(tx)
-                    failure = None
+                    failure, is_committing = None, True
                 except Exception as error:  # noqa: BLE001
                     failure = error
+        except asyncio.CancelledError:
+            # Another thread commits the attempt, and could otherwise do so after this task's next write.
+            if is_committing:
+                await _outlast(retries)
+            raise
         finally:
             retries.close()
         if failure is not None:

@@ -66,10 +66,10 @@ class Case(unittest.TestCase):
             time.sleep(0.01)
 
     @contextlib.contextmanager
-    def interrupted(self) -> Iterator[None]:
+    def interrupted(self, after_s: float = 0.2) -> Iterator[None]:
         """Presses Ctrl-C during a call that would otherwise not end for a long time."""
         earlier = signal.signal(signal.SIGINT, signal.default_int_handler)
-        timer = threading.Timer(0.2, _thread.interrupt_main)
+        timer = threading.Timer(after_s, _thread.interrupt_main)
         try:
             with self.assertRaises(KeyboardInterrupt):
                 timer.start()

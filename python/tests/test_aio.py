@@ -153,6 +153,36 @@ class Local(Case):
             self.assertEqual({value async for value in db.values()}, {b"late"})
 
     @with_store
+    async def test_a_cancelled_retry_has_its_outcome_before_the_task_goes_on(self, db: aio.Db) -> None:
+        async def conflict() -> None:
+            await db.put(b"read", os.urandom(8))
+
+        async def body(tx: aio.Transaction) -> None:
+            await tx.get(b"read")
+            if not attempts:
+                attempts.append(tx)
+                tx[b"other"] = b""
+                await asyncio.create_task(conflict())
+                return
+            # The first attempt has not written this key, so no lock holds up the later write.
+            tx[b"key"] = b"early"
+            task.cancel()
+            asyncio.get_running_loop().call_soon(task.cancel)
+
+        async def cancelled() -> None:
+            await db.transact(body)
+            await asyncio.sleep(PATIENCE_S)
+
+        for _ in range(20):
+            attempts: list[object] = []
+            task = asyncio.create_task(cancelled())
+            with self.assertRaises(asyncio.CancelledError):
+                await task
+            self.assertEqual(await db.get(b"key"), b"early")
+            await db.put(b"key", b"late")
+            self.assertEqual(await db.get(b"key"), b"late")
+
+    @with_store
     async def test_a_cancelled_wait_loses_no_commit(self, db: aio.Db) -> None:
         async def write() -> None:
             for key in range(50):

@@ -1,9 +1,11 @@
 """Tests of what Python programs do as a matter of course: fork, exit, press Ctrl-C and read error messages."""
 
+import _thread
 import os
 import pathlib
 import shutil
 import sys
+import time
 import traceback
 import unittest
 import warnings
@@ -11,7 +13,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from support import Case, free_addresses, lone_node, run_program
+from support import PATIENCE_S, Case, free_addresses, lone_node, run_program
 
 import strandline
 
@@ -161,6 +163,14 @@ class Fork(Case):
             finally:
                 os.write(requests[1], b".")
 
+    def test_a_child_has_a_memory_budget_of_its_own(self) -> None:
+        db = self.open(memory_budget=16 << 20)
+        db.update({b"%05d" % key: os.urandom(100) for key in range(20_000)})
+        db.compact_range()
+        self.assertTrue(all(db.get(b"%05d" % key) for key in range(0, 20_000, 10)))
+        cached = db.statistics()["cache_bytes"]
+        self.in_child(lambda: self.assertLess(db.statistics()["cache_bytes"], cached // 2))
+
     def test_a_child_reads_neither_a_replica_nor_another_store_in_the_same_place(self) -> None:
         replica = self.open(replicated=lone_node())
         self.in_child(lambda: self.assertRaisesRegex(strandline.ForkedError, "stale=True", replica.get, b"key"))
@@ -230,6 +240,29 @@ class CtrlC(Case):
             strandline.open(path, replicated=strandline.Node(own, f"{own},{absent}"))
         with self.assertRaises(strandline.UnavailableError):
             strandline.open(path, replicated=strandline.Node(own, f"{own},{absent}", join_timeout=0.1))
+
+    def test_an_interrupted_retry_has_its_outcome_before_the_program_goes_on(self) -> None:
+        db = self.open(replicated=lone_node())
+
+        def press_ctrl_c() -> None:
+            time.sleep(0.005)
+            _thread.interrupt_main()
+
+        def body(tx: strandline.Transaction) -> None:
+            if tx.get(b"read") is None:
+                tx[b"other"] = b""
+                other.submit(db.put, b"read", b"").result()
+                return
+            # This takes so long to commit that Ctrl-C comes meanwhile.
+            tx[b"key"] = bytes(8 << 20)
+            _thread.start_new_thread(press_ctrl_c, ())
+
+        with ThreadPoolExecutor(1) as other, self.interrupted(after_s=PATIENCE_S):
+            db.transact(body)
+            self.wait_until(lambda: False)
+        has_committed = b"key" in db
+        db[b"later"] = b""
+        self.assertEqual(b"key" in db, has_committed)
 
     def test_a_feed_stops_waiting(self) -> None:
         db = self.open()

@@ -121,7 +121,14 @@ fn borrowing<T>(
 ) -> Result<T> {
     let retries = wait(py, Retries::start(access)?)?;
     let mut last = Err(Error::Conflict.into());
-    while let Some(tx) = wait(py, retries.next_attempt())? {
+    loop {
+        let next = wait(py, retries.next_attempt());
+        if next.is_err() && last.is_ok() {
+            // After Ctrl-C, the other thread could still append the attempt after a later write.
+            py.detach(|| drop(retries.steps.recv_blocking()));
+        }
+        let Some(tx) = next? else { return last };
+
         let (ending, output) = blocks::run_body(tx.unit()?, || body(py, tx.clone()));
         if is_exit(py, &output) {
             return output;
@@ -131,7 +138,6 @@ fn borrowing<T>(
         }
         last = output;
     }
-    last
 }
 
 enum Step {

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use async_lock::Semaphore;
 use pyo3::prelude::*;
-use strandline::{Db, Error, Keyspace, Options, bindings, replicated};
+use strandline::{Db, Error, Keyspace, MemoryBudget, Options, bindings, replicated};
 use strandline_disk::platform::fork;
 use strandline_disk::sync::lock;
 
@@ -165,7 +165,13 @@ impl Shared {
         let (Some(path), Some(timeline)) = (&self.origin.path, self.timeline) else {
             return Err(Error::Forked.into());
         };
-        let db = py.detach(|| self.origin.options.clone().read_only(true).open(path))?;
+
+        // A thread of the parent may have held a lock of the memory budget at the fork.
+        let options = self.origin.options.clone().with_engine(|options| {
+            let budget = &mut options.engine.memory_budget;
+            *budget = budget.as_ref().map(|inherited| MemoryBudget::new(inherited.limit()));
+        });
+        let db = py.detach(|| options.read_only(true).open(path))?;
         if db.timeline()? != timeline {
             let reason = format!("{} now holds another store; open it again", path.display());
             return Err(Failure::Named("IncompatibleError", reason));
