@@ -276,7 +276,7 @@ type Probe = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
 /// Yields entries from another node. There are none if they are gone.
 type Fetch = Pin<Box<dyn Future<Output = Result<Vec<Vec<u8>>>> + Send>>;
 
-/// What a call does if the feed needs entries from another node.
+/// The behaviour of a call for which the feed needs entries from another node.
 #[derive(Clone, Copy)]
 enum OnFetch {
     Block,
