@@ -562,7 +562,10 @@ fn large_and_compactly_encoded_values_can_be_exchanged_with_redis() {
         comparison.compare(&["set", &format!("string{at}"), &value]);
         comparison.compare(&["rpush", "list", &value]);
         comparison.compare(&["sadd", &format!("set{}", at / 5), &value]);
-        comparison.compare_line(&format!("xadd stream {}-{} f {value}", at * at * 999, 99 - at));
+        if value.len() != PADDED_LEN {
+            let id = format!("{}-{}", at * at * 999, 99 - at);
+            comparison.compare_line(&format!("xadd stream {id} f {value}"));
+        }
     }
     for score in ["-inf", "-1e30", "-7", "0.5", "1e17", "1e19", "1e30", "inf"] {
         comparison.compare(&["zadd", "not-geohashes", score, "member"]);
@@ -583,6 +586,26 @@ fn large_and_compactly_encoded_values_can_be_exchanged_with_redis() {
     comparison.compare(&["pfmerge", "merged", "hll"]);
     comparison.compare_and_flush();
     assert!(comparison.differences.is_empty(), "{}", comparison.differences.join("\n"));
+}
+
+/// A stream with a string of this length has no encoding that all versions of Redis read.
+const PADDED_LEN: usize = 16_378;
+
+#[test]
+fn a_stream_with_a_padded_size_is_read_from_redis_7_and_does_not_abort_it() {
+    let Some(mut comparison) = Comparison::start(Oracle::Redis7) else { return };
+    comparison.compare(&["xadd", "stream", "1-1", "f", &"a".repeat(PADDED_LEN), "g", "after"]);
+    let ours = read_bulk(&mut &comparison.fixture.call(&["dump", "stream"])[..]);
+    comparison.redis.0.get_mut().write_all(&encode_strings(&["dump", "stream"])).unwrap();
+    let theirs = read_bulk(&mut comparison.redis.0);
+
+    let restore = |payload| [&b"restore"[..], b"copy", b"0", payload];
+    assert_eq!(comparison.fixture.call(&restore(&theirs)), b"+OK\r\n");
+    let entries = ["copy", "stream"].map(|key| comparison.fixture.call(&["xrange", key, "-", "+"]));
+    assert!(entries[0] == entries[1]);
+
+    let refusal = Frame::Line("-ERR DUMP payload version or checksum are wrong".into());
+    assert_eq!(comparison.redis.call(&restore(&ours)), refusal);
 }
 
 /// Commands that remove thousands of elements, and others that could see the rows that remain.
