@@ -199,7 +199,7 @@ pub trait Calls: Sync {
         unsupported()
     }
 
-    /// Adds 1 to a [counter](super::data::counter) in a transaction, which is retried after a
+    /// Adds 1 to a counter in a transaction, which is retried after a
     /// conflict. The transaction first scans `range`, and the number of its pairs is returned.
     fn increment(&self, _key: &[u8], _range: Option<(&[u8], &[u8])>) -> Result<usize> {
         unsupported()
