@@ -23,8 +23,8 @@ ROOT = RESULTS.parents[1]
 
 # The output of each command becomes the JSON file of that name.
 COMMANDS = {
-    "api": "compare api --rounds 3",
-    "python-api": "python benches/python_api.py --rounds 3",
+    "api": "compare api --pairs 300000 --seconds 0.15 --rounds 3",
+    "python-api": "python benches/python_api.py --pairs 50000 --rounds 3",
     "engine": "compare engine --workload put,load,put-after-load,load-space,create-space,"
     "ycsb-a,ycsb-c,ycsb-e --peer fjall,rocksdb --rounds 3 --seconds 0.5",
     "server": "compare server --workload set,get,hset,zadd --peer valkey-server,kvrocks --rounds 3 --seconds 0.5",
