@@ -64,6 +64,8 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// An entry is assumed to be committed within this many milliseconds after its time.
 const COMMIT_DELAY_MAX_MS: u64 = 600_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How often `Archiver::read_applied` tries to finish within one millisecond of the clock.
+const READ_ATTEMPTS_MAX: usize = 8;
 /// A rival (see `Archiver::has_rival`) counts as gone when it has not been noticed for this long.
 const RIVAL_GONE_AFTER: Duration = Duration::from_secs(300);
 
@@ -216,6 +218,16 @@ impl Inherited {
             self.checks.push(check);
         }
     }
+}
+
+/// The last applied entry, and the times between which it was read.
+struct Applied {
+    index: u64,
+    /// If the store `is_current`, every write that was acknowledged before this time is included.
+    started_ms: u64,
+    /// All entries up to `index` had been committed by this time.
+    ended_ms: u64,
+    is_current: bool,
 }
 
 /// Whether archiving ends with writing the tip.
@@ -889,11 +901,8 @@ impl Archiver {
         let foreign = in_segment.or(in_tip.map(|stored| (stored.index, Some(stored.fingerprint))));
 
         // A node that is cut off still archives what it has, but it must not advance the tip's
-        // time. That time is read before the confirmation, so every write that was acknowledged
-        // before it is within `applied`.
-        let started_ms = self.source.now_ms();
-        let is_current = self.source.confirm().is_ok();
-        let applied = self.source.engine().applied().0;
+        // time.
+        let Applied { index: applied, started_ms, ended_ms, is_current } = self.read_applied();
         // This follows the reading of `applied`, so that no entry from after a recovery gets into
         // the archive from before it.
         if self.follow_recovery() {
@@ -942,7 +951,7 @@ impl Archiver {
                 self.timeline.take_if(|_| matches!(error, Error::Gap(_)));
             })?;
             before_upload()?;
-            tip = self.put_segment(&id, tip, &entries)?;
+            tip = self.put_segment(&id, tip, &entries, ended_ms)?;
             assert!(tip.index <= applied, "only applied entries are archived and then trimmed");
             self.observe_entries(&mut tip, &entries);
             self.set_tip(tip);
@@ -974,6 +983,23 @@ impl Archiver {
             (self.on_archived)();
         }
         Ok(())
+    }
+
+    /// Confirms that the store is current, and reads its last applied entry.
+    ///
+    /// The tip gets the time before that, and the segments get the time after it. An embedded store
+    /// is restored by the times of its segments. The two must therefore be equal, or a restore to
+    /// the tip's time would leave out the last segments.
+    fn read_applied(&self) -> Applied {
+        let read = || {
+            let started_ms = self.source.now_ms();
+            let is_current = self.source.confirm().is_ok();
+            let index = self.source.engine().applied().0;
+            Applied { index, started_ms, ended_ms: self.source.now_ms(), is_current }
+        };
+        let retries = if self.source.program() == EMBEDDED { READ_ATTEMPTS_MAX - 1 } else { 0 };
+        let mut attempts = std::iter::repeat_with(read).take(retries);
+        attempts.find(|applied| applied.started_ms == applied.ended_ms).unwrap_or_else(read)
     }
 
     /// Returns the index of a timeline's last entry if that is after `index`, and its fingerprint
@@ -1053,7 +1079,13 @@ impl Archiver {
         Ok(())
     }
 
-    fn put_segment(&mut self, timeline: &str, tip: Tip, entries: &[Vec<u8>]) -> Result<Tip> {
+    fn put_segment(
+        &mut self,
+        timeline: &str,
+        tip: Tip,
+        entries: &[Vec<u8>],
+        time_ms: u64,
+    ) -> Result<Tip> {
         assert!(!entries.is_empty(), "an empty segment would erase the tip's fingerprint");
         let first = tip.index + 1;
         let last = tip.index + entries.len() as u64;
@@ -1061,7 +1093,6 @@ impl Archiver {
         let decoded = entries.iter().filter_map(|entry| Entry::decode(Index(0), entry).ok());
         let election = decoded.fold(tip.election, |last, entry| Election::of(&entry.header, last));
         let previous = tip.fingerprint;
-        let time_ms = self.source.now_ms();
         let entries = entries.iter().map(Vec::as_slice).collect();
         let bytes = Segment { first, previous, time_ms, entries }.encode();
         let name = SegmentName { timeline: timeline.into(), first, last, len: bytes.len() as u64 };

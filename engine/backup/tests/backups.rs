@@ -256,6 +256,38 @@ fn details_that_change_after_a_backup_are_restored_too() {
     assert_eq!(details_at(&archives, &Point::Latest).unwrap(), Some(4.into()));
 }
 
+/// Regression: the segments had a later time than the tip, so the restore left them out.
+#[test]
+fn a_restore_to_the_archived_time_has_the_archived_entries() {
+    // The clock ticks at every third reading, so each phase puts the ticks between other steps.
+    for phase in 0..3 {
+        let db = open(&SimulatedDisk::new(1));
+        let target = SimulatedDisk::new(2);
+        let archive = archive(&target);
+        let readings = Arc::new(std::sync::atomic::AtomicU64::new(0));
+        let clock = Arc::clone(&readings);
+        let mut source = Controlled::new(&db);
+        source.clock = Box::new(move |_| clock.fetch_add(1, Ordering::Relaxed) / 3);
+        let mut archiver = Archiver::new(source, archive.clone());
+        let backup = archiver.backup(&Progress::default()).unwrap().backup;
+
+        let mut listed = Vec::new();
+        for round in 1..=2 {
+            let last = write(&db, 0..1);
+            readings.store(3000 * round + phase, Ordering::Relaxed);
+            archiver.archive_log().unwrap();
+            let (index, time_ms) = archive.catalog().unwrap().archived_until(&backup);
+            assert_eq!(index.0, last);
+            listed.push((index, time_ms));
+        }
+        for (index, time_ms) in listed {
+            let at = |ms| restore_on(&SimulatedDisk::new(3), &archive, &Point::Time(ms)).unwrap();
+            assert_eq!(at(time_ms).index, index, "phase {phase}");
+            assert_eq!(at(time_ms - 1).index.0, index.0 - 1, "phase {phase}");
+        }
+    }
+}
+
 /// Regression: a restore to a time during a backup lacked a database that was dropped after it.
 #[test]
 fn a_backup_has_the_details_of_its_start() {
