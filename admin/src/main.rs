@@ -76,7 +76,7 @@ fn main() -> ExitCode {
     let (name, outcome) = Arguments::parse().command.run();
     let outcome = outcome.map_err(|error| match error {
         Error::Store(strandline_engine::Error::NeedsZstd { path }) => {
-            lacks_feature(&path, "is not corrupt, but compressed with zstd", "zstd")
+            lacks_feature(&path, "is not corrupt, but has the format of a build with zstd", "zstd")
         }
         error => error,
     });

@@ -119,10 +119,11 @@ pub enum Error {
         /// A description of its contents, and the remedy.
         reason: String,
     },
-    /// A table is compressed with zstd, and this program was built without the feature `zstd`.
+    /// A table may have zstd blocks, and this program was built without the feature `zstd`.
     #[error(
-        "{} is compressed with zstd, which this program was built without; the file is not corrupt, \
-         so build the program with Strandline's cargo feature `zstd`",
+        "{} was written by a build with zstd, in a format that allows zstd blocks even if it has \
+         none; the file is not corrupt, so build this program with Strandline's cargo feature \
+         `zstd`",
         path.display()
     )]
     NeedsZstd {

@@ -51,7 +51,11 @@ fn a_build_without_zstd_refuses_such_a_table_and_does_not_call_it_corrupt() {
         header.extend(crc32fast::hash(&header).to_le_bytes());
         disk.corrupt(&path, 0, &header);
     }
-    let is_refused = |error: Error| matches!(error, Error::NeedsZstd { .. });
+    let is_refused = |error: Error| {
+        // The table has no zstd block, so the message must not say that it has.
+        matches!(error, Error::NeedsZstd { .. })
+            && error.to_string().contains("even if it has none")
+    };
 
     let mut install = store.tree.begin_install(Path::new(STAGING)).unwrap();
     let installed = store.tree.continue_install(&mut install, &mut Default::default());
