@@ -8,7 +8,7 @@
 //! The command refuses to act if another node has the data: peers repair a cluster node when it
 //! starts, and a primary resynchronizes its replica. Every changed file is first copied next to the
 //! original. Tables and the manifest cannot be repaired; the directory must then be restored from a
-//! backup.
+//! backup, or its intact keys salvaged.
 //!
 //! A server's node that has lost its current cluster map or a hard state cannot start without
 //! peers. With `--without-peers`, the command prepares its directory to found a new cluster. That
@@ -20,7 +20,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::quoted;
-use strandline_disk::remove_durably;
+use strandline_disk::{STORE_ADMIN, remove_durably};
 use strandline_wal::{Lsn, Positions, Salvage, Tail};
 
 use crate::corruption::Corruption;
@@ -149,8 +149,8 @@ const MOUNT: &str = "if a volume is not mounted, mount it; otherwise ";
 /// lacking later writes.
 const RESTORE: &str = "restore the whole directory from one backup, never single files";
 
-/// Advice for corrupt tables without a backup. The copy comes first because a running store trims
-/// its log, which may hold the only good copy.
+/// Advice for corrupt tables that can be neither restored nor salvaged. The copy comes first
+/// because a running store trims its log, which may hold the only good copy.
 const COPY_OUT: &str = "make a copy of the directory, start the store, and if it opens copy out \
     the readable data; if it does not, keep the directory, which this program cannot repair";
 
@@ -191,11 +191,10 @@ fn repair(args: &RepairArgs, owner: &dyn Owner) -> Result<Report> {
     // If the log ends before the tables do, the WAL sees no loss because none of its entries is
     // needed. But later entries may have been in the missing files.
     let is_short = found.is_short && !is_state_corrupt;
+    let both_corrupt = both_corrupt(&found, &store, &args.store.command("repair"));
     let judged = |mut salvage: Salvage| match (found.flushed, salvage.cut) {
         (None, Some(_)) => salvage.refused(NO_MANIFEST.into()),
-        (Some(_), Some(_)) if is_state_corrupt => {
-            salvage.refused(both_corrupt(&found, &state, &args.store.command("repair")))
-        }
+        (Some(_), Some(_)) if is_state_corrupt => salvage.refused(both_corrupt.clone()),
         (_, None) if is_short && salvage.is_needed() => {
             salvage.cut = Some(Positions { first: needed, last: Lsn(u64::MAX / 2) });
             salvage
@@ -302,9 +301,11 @@ fn copy_out(found: &verify::Report, store: &OfflineStore) -> String {
     #[cfg(feature = "replicated")]
     let is_alone = is_alone || crate::node::is_alone(store);
 
-    // The export needs the manifest, and only a server has it.
-    if found.flushed.is_none() || !store.has_server_keyspaces() {
+    // A salvage and an export both need the manifest, and only a server has the export.
+    if found.flushed.is_none() {
         return COPY_OUT.into();
+    } else if !store.has_server_keyspaces() {
+        return salvage_advice(store).unwrap_or_else(|| COPY_OUT.into());
     }
     format!(
         "save the intact keys with `strandline export intact.rdb --dir {}{}`, which changes \
@@ -314,21 +315,38 @@ fn copy_out(found: &verify::Report, store: &OfflineStore) -> String {
     )
 }
 
+/// Returns the advice to salvage the store, unless it belongs to a server.
+fn salvage_advice(store: &OfflineStore) -> Option<String> {
+    if store.is_of_server() || store.has_server_keyspaces() {
+        return None;
+    }
+    let replica = format!(" --group {} --without-peers", store.group());
+    Some(format!(
+        "copy the intact keys into a new store with `{STORE_ADMIN} salvage {} NEW_DIR{}`, which \
+         changes nothing here and lists the keys that may be lost",
+        quoted(store.dir()),
+        if store.is_of_node() { &replica } else { "" }
+    ))
+}
+
 /// Explains why the log is left untouched while tables are corrupt, and what to do instead.
-fn both_corrupt(found: &verify::Report, state: &Path, command: &str) -> String {
+fn both_corrupt(found: &verify::Report, store: &OfflineStore, command: &str) -> String {
+    // A salvage fails if it needs one of the corrupt entries.
+    let salvage = salvage_advice(store).map(|advice| format!("{advice}; if that fails, "));
+    let salvage = salvage.unwrap_or_default();
     let from_log = match found.first {
         0 | 1 if !found.names_tables => {
             format!(
                 "; then stop it, move the copy back, run {}, and run `{command}` to see what the \
                  log alone can recover",
-                move_aside(state)
+                move_aside(&store.state())
             )
         }
         _ => String::new(),
     };
     format!(
         "tables are also corrupt and the log may have the only good copy of their data, so it is \
-         left untouched: {RESTORE}; if there is none, {COPY_OUT}{from_log}"
+         left untouched: {RESTORE}; if there is none, {salvage}{COPY_OUT}{from_log}"
     )
 }
 
@@ -368,8 +386,10 @@ impl Report {
         if salvage.is_applied {
             return match (salvage.cut, self.left) {
                 (_, 1..) => {
-                    let remedy = self.remedy.as_deref().unwrap_or(RESTORE);
-                    format!("repaired as far as possible, but corruption remains: {remedy}")
+                    format!(
+                        "repaired as far as possible, but corruption remains: {}",
+                        self.remedy()
+                    )
                 }
                 (None, _) if self.is_started => {
                     "repaired without loss; the store has been started".into()
@@ -431,13 +451,14 @@ impl Report {
                  the store"
                     .into()
             }
-            (None, false) => {
-                let remedy = self.remedy.clone();
-                let remedy = remedy
-                    .unwrap_or_else(|| format!("{RESTORE}; if there is none, {}", self.copy_out));
-                format!("nothing was changed: {remedy}")
-            }
+            (None, false) => format!("nothing was changed: {}", self.remedy()),
         }
+    }
+
+    /// Returns the advice for the corruption that this command cannot repair.
+    fn remedy(&self) -> String {
+        let last_resort = || format!("{RESTORE}; if there is none, {}", self.copy_out);
+        self.remedy.clone().unwrap_or_else(last_resort)
     }
 
     fn text(&self, is_shared: bool) -> String {
@@ -481,10 +502,10 @@ impl Report {
             (salvage.trimmed, "trimmed: the tables hold them"),
             (
                 salvage.uncertain,
-                "remain, but a later segment is missing: if the log was ever truncated there, they \
-                 may be truncated entries",
+                "kept in the log, but a later segment is missing: if the log was ever truncated \
+                 there, they may be truncated entries",
             ),
-            (salvage.remains, "remain"),
+            (salvage.remains, "kept in the log"),
         ] {
             if let Some(positions) = positions {
                 text += &format!("{}: {words}\n", range(positions));

@@ -28,10 +28,15 @@ pub fn admin_program() -> &'static str {
 /// Returns the remedy for data that is corrupt or unreadable.
 pub fn repair_advice() -> String {
     let program = admin_program();
-    let guide = if program == STORE_ADMIN { " (see docs/library/operating.md)" } else { "" };
+    let for_library = if program == STORE_ADMIN {
+        "; if a table is damaged, `salvage`, in that program or in the library, copies the intact \
+         keys into a new store (see docs/library/operating.md)"
+    } else {
+        ""
+    };
     format!(
         "make a copy of the directory, then run `{program} repair` on it to see what can be \
-         repaired and what would be lost{guide}"
+         repaired and what would be lost{for_library}"
     )
 }
 

@@ -84,8 +84,11 @@ fn a_corrupt_table_is_restored_with_everything_else() {
     let pasted = format!("`store-admin repair {}`", strandline_cli_common::quoted(dir.path()));
     assert!(code == 1 && output.contains(&pasted), "{output}");
     let (code, output) = run("repair", dir.path());
-    let advice = "nothing was changed: restore the whole directory from one backup, never single files; if there is none, make a copy";
+    let advice = "nothing was changed: restore the whole directory from one backup, never single files; if there is none, copy the intact keys";
     assert!(code == 1 && output.contains(advice), "{output}");
+    assert!(output.contains(": kept in the log\n"), "{output}");
+    let salvage = format!("`store-admin salvage {} ", strandline_cli_common::quoted(dir.path()));
+    assert!(output.contains(&salvage), "{output}");
 }
 
 /// Restoring a backup would lose later writes, so rebuilding the tables is preferred.
@@ -142,6 +145,7 @@ fn the_log_is_untouched_while_a_table_is_corrupt() {
     for arguments in ["repair", "repair --apply", "repair --apply --lose-from 1"] {
         let output = assert_exit(run(arguments, dir.path()), 1, "the only good copy");
         assert!(!output.contains("without loss") && !output.contains("trimmed:"), "{output}");
+        assert!(output.contains("`store-admin salvage "), "{output}");
         assert_eq!(fs::read(&segment).unwrap(), corrupt, "nothing is changed");
     }
     paste(&run("repair", dir.path()).1, "mv ");

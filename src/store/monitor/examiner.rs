@@ -69,7 +69,8 @@ impl Examiner {
             let remedy = if writer.log().is_replicated() {
                 "Check the disk. The replica repairs itself if another node has the data."
             } else {
-                "Check the disk, and restore a backup or run `store-admin verify`."
+                "Check the disk, and run `store-admin verify`. Restore a backup, or copy the \
+                 intact keys into a new store with `salvage`."
             };
             problems.push(Problem::new(
                 ProblemKind::Corruption,
