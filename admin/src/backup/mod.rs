@@ -95,7 +95,14 @@ pub fn backup_failed(error: backup::Error) -> Error {
         error if error.is_damage() => EXIT_BAD,
         _ => EXIT_CANNOT,
     };
-    Error::Backup { reason: error.to_string(), exit_code }
+    let reason = match error {
+        backup::Error::WrongKey { url, reason } => format!(
+            "cannot use {url}: {reason}; pass the key file with which these backups were taken as \
+             --backup-key-file, or leave that option out if they were taken without one"
+        ),
+        error => error.to_string(),
+    };
+    Error::Backup { reason, exit_code }
 }
 
 /// Like [`backup_failed`], for a restore to `point`.
