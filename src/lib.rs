@@ -114,6 +114,9 @@ pub mod testing;
 #[doc(hidden)]
 pub use bulk::definition::Definition;
 pub use bulk::ingest::Ingestion;
+#[cfg(feature = "typed")]
+#[doc(hidden)]
+pub use bulk::recorded_types::{KeyForm, RecordedTypes};
 pub use changes::{Change, ChangeFeed, Commit, Position};
 pub use db::Db;
 pub use error::{CommandError, Error, Holder, Result, StorageError};

@@ -5,4 +5,6 @@ pub(crate) mod definition;
 mod deleted_ranges;
 pub(crate) mod ingest;
 mod migration;
+#[cfg(feature = "typed")]
+pub(crate) mod recorded_types;
 pub(crate) mod temporary;

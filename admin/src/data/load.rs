@@ -2,16 +2,21 @@
 //!
 //! All pairs go into one ingestion, so they take effect together or not at all, also after a crash.
 //! Their keyspaces have to exist before that. A load that fails drops those that it has created.
+//!
+//! Each pair is checked against the recorded types of its keyspace, because one key that does not
+//! decode would make a program's scans fail.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use encoding_rs_io::DecodeReaderBytesBuilder;
+use serde::de::IgnoredAny;
 use serde_json::json;
-use strandline::{Db, Definition, Ingestion, Keyspace, VALUE_LEN_MAX};
+use strandline::{Db, Definition, Ingestion, Keyspace, RecordedTypes, VALUE_LEN_MAX};
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::{outln, progress_bar};
 
@@ -21,6 +26,13 @@ use crate::store::{OfflineStore, Scope, StoreArgs, refuse_nested};
 
 /// JSON takes up to six bytes for each byte of a value. This also leaves room for the key.
 const LINE_LEN_MAX: usize = 7 * VALUE_LEN_MAX;
+
+/// In milliseconds this time is in 1973, and in seconds it is in the year 5138. An expiry time
+/// below it is therefore in seconds, or is a time to live.
+const EXPIRY_MS_MIN: u64 = 100_000_000_000;
+
+/// The name under which Python records values that are JSON.
+const JSON: &str = "Json";
 
 /// The arguments of `load`.
 #[derive(Debug, Args)]
@@ -53,10 +65,11 @@ pub(super) fn run(args: &LoadArgs) -> Result<()> {
     }
 
     let db = Db::open(&args.dir)?;
-    let mut loader = Loader { db: &db, keyspaces: BTreeMap::new(), created: Vec::new(), pairs: 0 };
+    let mut loader =
+        Loader { db: &db, keyspaces: BTreeMap::new(), created: Vec::new(), pairs: 0, expired: 0 };
     let loaded = loader.load(bar.wrap_read(input), &args.file);
     bar.finish_and_clear();
-    let pairs = loader.pairs;
+    let Loader { pairs, expired, .. } = loader;
     let closed = db.clone().close();
 
     // The directory has only the empty store that this call has created.
@@ -67,19 +80,23 @@ pub(super) fn run(args: &LoadArgs) -> Result<()> {
     closed?;
 
     if args.json {
-        outln!("{}", json!({ "pairs": pairs }));
+        outln!("{}", json!({ "pairs": pairs, "expired": expired }));
     } else {
-        outln!("loaded {pairs} {}", if pairs == 1 { "pair" } else { "pairs" });
+        let noun = if pairs == 1 { "pair" } else { "pairs" };
+        let rest = format!("; {expired} more had already expired");
+        outln!("loaded {pairs} {noun}{}", if expired == 0 { "" } else { &rest });
     }
     Ok(())
 }
 
 struct Loader<'a> {
     db: &'a Db,
-    keyspaces: BTreeMap<String, Keyspace>,
+    keyspaces: BTreeMap<String, Destination>,
     /// The names of the keyspaces that did not exist before.
     created: Vec<String>,
+    /// The number of pairs that had not expired when they were read.
     pairs: u64,
+    expired: u64,
 }
 
 impl Loader<'_> {
@@ -151,12 +168,22 @@ impl Loader<'_> {
             self.open(&name, None)?;
         }
 
-        let keyspace = &self.keyspaces[&name];
-        match expires_at_ms {
-            Some(time) => into.put_until(keyspace, &key, &value, time)?,
-            None => into.put(keyspace, key, value)?,
+        let destination = &self.keyspaces[&name];
+        destination.check_pair(&key, &value)?;
+        let Some(time_ms) = expires_at_ms else {
+            self.pairs += 1;
+            return Ok(into.put(&destination.keyspace, key, value)?);
+        };
+
+        // An expired pair is written too, because it replaces an earlier value of its key.
+        destination.check_expiry(time_ms)?;
+        into.put_until(&destination.keyspace, &key, &value, time_ms)?;
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        if Duration::from_millis(time_ms) <= now {
+            self.expired += 1;
+        } else {
+            self.pairs += 1;
         }
-        self.pairs += 1;
         Ok(())
     }
 
@@ -166,13 +193,105 @@ impl Loader<'_> {
         if existing.is_none() {
             self.created.push(name.into());
         }
-        let keyspace = match existing.filter(|_| definition.is_none()) {
-            Some(keyspace) => keyspace,
-            None => self.db.define_keyspace(name, definition.unwrap_or(&Definition::default()))?,
+        let keyspace = match (existing, definition) {
+            (Some(keyspace), None) => keyspace,
+            (Some(keyspace), Some(wanted)) => {
+                let found = self.db.definition(&keyspace)?;
+                let defined = self.db.define_keyspace(name, wanted);
+                defined.map_err(|error| explain_mismatch(error, name, found, wanted))?
+            }
+            (None, _) => {
+                self.db.define_keyspace(name, definition.unwrap_or(&Definition::default()))?
+            }
         };
-        self.keyspaces.insert(name.into(), keyspace);
+
+        let definition = self.db.definition(&keyspace)?;
+        let types = RecordedTypes::of(&definition)?;
+        self.keyspaces.insert(name.into(), Destination { keyspace, definition, types });
         Ok(())
     }
+}
+
+/// A keyspace that is loaded, and what it records.
+struct Destination {
+    keyspace: Keyspace,
+    definition: Definition,
+    types: RecordedTypes,
+}
+
+impl Destination {
+    fn check_pair(&self, key: &[u8], value: &[u8]) -> Result<()> {
+        let (part, fault, remedy) = if let Some(fault) = self.types.fault_of_key(key) {
+            let text = str::from_utf8(key).ok();
+            let encoded = text.and_then(|text| self.types.key_from_text(text).ok());
+            let example = encoded.map(|key| format!(r#": "key_hex":"{}""#, hex::encode(key)));
+            ("key", fault, example.unwrap_or_default())
+        } else if let Some(fault) = self.fault_of_value(value) {
+            ("value", fault, String::new())
+        } else {
+            return Ok(());
+        };
+
+        let reason = format!(
+            "the {part} does not fit keyspace {:?}, whose types are <{}> ({fault}); give it in its \
+             encoded form, as `dump` does{remedy}",
+            self.keyspace.name(),
+            self.definition.types.as_deref().unwrap_or_default()
+        );
+        Err(Error::Usage { reason })
+    }
+
+    fn fault_of_value(&self, value: &[u8]) -> Option<String> {
+        // A Rust type can have this name too, and its values are MessagePack. Any one letter is
+        // valid MessagePack, but is far more likely to be a mistake.
+        let is_packed =
+            || !value.is_ascii() && RecordedTypes::fault_of_message_pack(value).is_none();
+        if self.types.value_name() != JSON || is_packed() {
+            return self.types.fault_of_value(value);
+        }
+        let Ok(text) = str::from_utf8(value) else { return Some("it is not UTF-8".into()) };
+        serde_json::from_str::<IgnoredAny>(text)
+            .err()
+            .map(|error| format!("it is not JSON: {error}"))
+    }
+
+    fn check_expiry(&self, time_ms: u64) -> Result<()> {
+        let reason = if !self.definition.expires {
+            format!(
+                "the keys of keyspace {:?} cannot expire; they can only in a new keyspace, whose \
+                 pairs follow a line like {}",
+                self.keyspace.name(),
+                r#"{"keyspace":"NAME","definition":{"expires":true}}"#
+            )
+        } else if time_ms < EXPIRY_MS_MIN {
+            format!(
+                "`expires_at_ms` is {time_ms}, which is before 1974; give it in milliseconds since \
+                 the Unix epoch, and not in seconds"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Error::Usage { reason })
+    }
+}
+
+/// Rewords the refusal of a definition, because the library's remedies are for a program.
+fn explain_mismatch(
+    error: strandline::Error,
+    name: &str,
+    found: Definition,
+    wanted: &Definition,
+) -> Error {
+    let differs = found.types != wanted.types || wanted.expires && !found.expires;
+    if !differs || !matches!(error, strandline::Error::WrongType { .. }) {
+        return error.into();
+    }
+    let line = Line::of_definition(name, Definition { schema: None, ..found }).to_json();
+    let reason = format!(
+        "the keyspace exists with another type or without expiry, which cannot be changed: {line}; \
+         use that definition, or another keyspace"
+    );
+    Error::Usage { reason }
 }
 
 /// Names the line in an error that its contents have caused.

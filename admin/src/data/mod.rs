@@ -1,13 +1,15 @@
 //! The subcommands that show and copy the data of a store of the library.
 //!
 //! All but `load` open the store read-only, so they change no file, and work while a program has
-//! the store open. Keys and values are bytes here: those of a typed keyspace appear encoded.
+//! the store open. Keys and values are bytes here: those of a typed keyspace appear encoded. Only
+//! the text of `get` and `scan` has strings and integers as keys.
 
 mod dump;
 mod line;
 mod load;
 mod read;
 mod salvage;
+mod text;
 
 use std::path::{Path, PathBuf};
 

@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use strandline::{LostRange, Salvaged};
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::{outln, progress_bar};
-use strandline_disk::text::escaped;
 
 use super::Source;
 use super::line::encode;
+use super::text::escape;
 use crate::store::refuse_nested;
 
 /// The arguments of `salvage`.
@@ -75,8 +75,8 @@ fn print(Salvaged { keys, lost, damaged_files, .. }: &Salvaged) {
     }
     for LostRange { keyspace, start, end, .. } in lost {
         let end =
-            end.as_ref().map_or("its end".into(), |end| format!("before \"{}\"", escaped(end)));
-        outln!("keyspace {keyspace:?} may lack keys from \"{}\" to {end}", escaped(start));
+            end.as_ref().map_or("its end".into(), |end| format!("before \"{}\"", escape(end)));
+        outln!("keyspace {keyspace:?} may lack keys from \"{}\" to {end}", escape(start));
     }
     let verdict = if lost.is_empty() { "none is lost" } else { "all of them are current" };
     outln!("salvaged {keys} keys; {verdict}");

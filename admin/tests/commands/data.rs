@@ -1,12 +1,13 @@
 //! The subcommands that show, copy and restore the data of a store.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use strandline::backup::{Progress, Target};
-use strandline::{Db, Error, Keyspace};
+use strandline::{Db, Error, Keyspace, ProblemKind};
 use strandline_engine::state_dir;
 use tempfile::TempDir;
 
@@ -20,7 +21,7 @@ pub(crate) fn run_in(dir: impl AsRef<Path>, arguments: &str) -> (i32, String) {
 }
 
 #[track_caller]
-fn output(dir: &TempDir, arguments: &str) -> String {
+pub(crate) fn output(dir: &TempDir, arguments: &str) -> String {
     assert_exit(run_in(dir, arguments), 0, "")
 }
 
@@ -106,7 +107,7 @@ fn a_bad_line_is_named_and_nothing_is_loaded() {
 
     let good = br#"{"keyspace":"new","key":"a","value":"b"}"#;
     let long = format!(r#"{{"key":"{}","value":""}}"#, "k".repeat(70_000));
-    let cases: [(&[u8], &str); 11] = [
+    let cases: [(&[u8], &str); 12] = [
         (br#"["new",null,"a",null,"b"]"#, "one object"),
         (br#"{"key":"a","value":"b"#, "EOF while parsing"),
         (br#"{"key":"a","vaule":"b"}"#, "unknown field `vaule`"),
@@ -114,7 +115,8 @@ fn a_bad_line_is_named_and_nothing_is_loaded() {
         (br#"{"key":"a"}"#, "a `key` and a `value`"),
         (br#"{"key_hex":"f","value":""}"#, "`key_hex`"),
         (b"{\"key\":\"cr\xe8me\",\"value\":\"\"}", "UTF-8"),
-        (br#"{"key":"a","value":"b","expires_at_ms":1}"#, "expiring_keyspace"),
+        (br#"{"key":"a","value":"b","expires_at_ms":1900000000000}"#, r#"{"expires":true}"#),
+        (br#"{"keyspace":"new","definition":{"expires":true}}"#, "use that definition"),
         (br#"{"keyspace":"strandline.internal","key":"a","value":""}"#, "cannot name"),
         (br#"{"keyspace":"new","definition":{"types":"u8, u8"}}"#, "another type"),
         (long.as_bytes(), "70000 bytes"),
@@ -128,6 +130,52 @@ fn a_bad_line_is_named_and_nothing_is_loaded() {
         assert!(!dir.path().join("fresh").exists());
     }
     assert_eq!(output(&dir, "dump store"), before);
+}
+
+#[test]
+fn a_key_is_found_as_a_scan_prints_it() {
+    let dir = TempDir::new().unwrap();
+    let db = Db::open(dir.path().join("store")).unwrap();
+    let keys: [&[u8]; 6] =
+        [b"\xff\0\n", b"\xff", br"\xff", b"\\\xff\\", b"C:\\new\t\r", "é\u{7f}\u{202e}".as_bytes()];
+    for key in keys {
+        db.put(key, [key, b"!"].concat()).unwrap();
+    }
+
+    let scanned = output(&dir, "scan store");
+    let pairs: BTreeMap<_, _> =
+        scanned.lines().map(|line| line.split_once('\t').unwrap()).collect();
+    assert_eq!(pairs.len(), keys.len(), "{scanned}");
+    for (key, value) in pairs {
+        assert_eq!(value, format!("{key}!"));
+        assert_eq!(output(&dir, &format!("get store {key}")), format!("{value}\n"));
+    }
+    assert_eq!(output(&dir, r"scan store --prefix \xff").lines().count(), 2);
+    assert_exit(run_in(&dir, r"get store C:\new"), 1, "a backslash starts an escape");
+    for key in [r"C:\dir", r"a\", r"\xf", r"\u+123", r"\ud800"] {
+        assert_exit(run_in(&dir, &format!("get store {key}")), 2, "a backslash in a key");
+    }
+}
+
+#[test]
+fn a_load_counts_expired_pairs_apart_and_refuses_seconds() {
+    let dir = TempDir::new().unwrap();
+    let load = |times: &[u64], options: &str| {
+        let mut lines = vec![json!({ "keyspace": "k", "definition": { "expires": true } })];
+        lines.extend(times.iter().map(|time| {
+            json!({ "keyspace": "k", "key": time.to_string(), "value": "", "expires_at_ms": time })
+        }));
+        let lines: String = lines.iter().map(|line| format!("{line}\n")).collect();
+        fs::write(dir.path().join("dump"), lines).unwrap();
+        run_in(&dir, &format!("load store dump{options}"))
+    };
+
+    let times = [1_600_000_000_000, 1_600_000_000_001, 90_000_000_000_000];
+    assert_exit(load(&times, ""), 0, "loaded 1 pair; 2 more had already expired\n");
+    assert_exit(load(&times, " --json"), 0, r#""expired":2"#);
+    let refusal = assert_exit(load(&[80_000_000_000_000, 1_900_000_000], ""), 2, "not in seconds");
+    assert!(refusal.contains("line 3"), "{refusal}");
+    assert_eq!(output(&dir, "scan store --keyspace k"), "90000000000000\t\n");
 }
 
 #[test]
@@ -148,7 +196,8 @@ fn a_salvage_names_the_keys_that_may_be_lost() {
     bytes[100] ^= 1;
     fs::write(path, bytes).unwrap();
 
-    assert_exit(run_in(&dir, "dump store"), 1, ".table");
+    let error = assert_exit(run_in(&dir, "dump store"), 1, ".table");
+    assert!(error.contains("`salvage`"), "{error}");
     assert_exit(run_in(&dir, "salvage store text"), 1, "may lack keys from \"key-0000\" to before");
     let report = assert_exit(run_in(&dir, "salvage store rest --json"), 1, "");
     let report: Value = serde_json::from_str(&report).unwrap();
@@ -156,6 +205,14 @@ fn a_salvage_names_the_keys_that_may_be_lost() {
     assert_eq!(report["lost"][0]["end"], first.split('\t').next().unwrap());
     assert_eq!(report["keys"], output(&dir, "scan rest").lines().count());
     assert_exit(run_in(&dir, "salvage store rest"), 2, "is not empty");
+
+    let db = Db::open(dir.path().join("store")).unwrap();
+    assert!(matches!(db.get("key-0000"), Err(Error::Corruption(_))));
+    let problem = (0..6000).find_map(|_| {
+        std::thread::sleep(Duration::from_millis(10));
+        db.health().problems.into_iter().find(|problem| problem.kind == ProblemKind::Corruption)
+    });
+    assert!(problem.unwrap().remedy.contains("`salvage`"));
 }
 
 #[test]
@@ -169,7 +226,10 @@ fn backups_are_listed_verified_and_restored() {
     db.put("later", "").unwrap();
     archiver.archive_log().unwrap();
 
-    assert_exit(run_in(&dir, "backup list backups"), 0, "the log is archived until");
+    let list = assert_exit(run_in(&dir, "backup list backups"), 0, "the log is archived until");
+    let (time, _) = list.split_once("until ").unwrap().1.split_once(',').unwrap();
+    output(&dir, &format!("restore backups listed --at {time}"));
+    assert_eq!(output(&dir, "dump listed"), output(&dir, "dump store"));
     assert_exit(run_in(&dir, "backup verify backups"), 0, "all are intact");
     assert_exit(run_in(&dir, "restore backups latest"), 0, "restored group 1");
     assert_eq!(output(&dir, "dump latest"), output(&dir, "dump store"));
@@ -181,4 +241,12 @@ fn backups_are_listed_verified_and_restored() {
     let chunk = files.keys().find(|path| path.parent().unwrap().ends_with("chunks")).unwrap();
     fs::write(chunk, "damaged").unwrap();
     assert_exit(run_in(&dir, "backup verify backups"), 1, "1 is damaged or missing");
+
+    // An encrypted object is recognized by its start, also in a build without encryption.
+    for path in files.keys().filter(|path| path.extension().is_some_and(|end| end == "json")) {
+        fs::write(path, [&b"SLBE\x01\0\0\0"[..], &[7; 64]].concat()).unwrap();
+    }
+    for arguments in ["backup list backups", "backup verify backups", "restore backups secret"] {
+        assert_exit(run_in(&dir, arguments), 3, "--backup-key-file");
+    }
 }

@@ -7,6 +7,7 @@ mod data;
 mod nodes;
 mod program;
 mod repair;
+mod typed;
 
 use std::collections::BTreeMap;
 use std::fs;
