@@ -5,6 +5,7 @@
 
 use serde::de::DeserializeSeed;
 
+use crate::handles::closure;
 use crate::keys::range::Bounds;
 use crate::keys::typed::{key_decoder, wrong_type};
 use crate::{Db, Keyspace, Result};
@@ -33,6 +34,17 @@ pub fn keyspace_of_types(
 /// It takes no lock of that one, so it also works in a child of `fork`.
 pub fn same_keyspace(db: &Db, keyspace: &Keyspace) -> Result<Keyspace> {
     Ok(db.handle(keyspace.id_in(keyspace.store())?, (**keyspace.layout()).clone()))
+}
+
+/// Returns whether writes are slowed down or stopped, because flushes or compactions are behind.
+pub fn is_throttled(db: &Db) -> bool {
+    db.store().engine().is_ok_and(|engine| engine.write_rate().is_some())
+}
+
+/// Lets the running closure of `Db::transact` use its store directly from here on. The package has
+/// its own rules, because Python can run unrelated code within a closure, such as a destructor.
+pub fn end_closure_rules() {
+    closure::end_rules();
 }
 
 /// Decodes a typed key of the keyspace with this name.

@@ -152,7 +152,9 @@ impl<K: KeyType, V: ValueType> AsyncIter<K, V> {
         Ok(count)
     }
 
-    fn without_values(mut self) -> Self {
+    /// Lets the scan skip the values. Only keys and sizes may be taken from it afterwards.
+    #[doc(hidden)]
+    pub fn without_values(mut self) -> Self {
         if let Some(Ok(rows)) = &mut self.rows {
             rows.scan.skip_values();
         }
@@ -191,6 +193,29 @@ impl AsyncIter {
             Some(Ok(rows)) => Some(Ok(rows.scan.pair())),
             _ => found.err().map(Err),
         }
+    }
+
+    /// Polls for the next pair, and lends it to `make`. It is for the Python package.
+    #[doc(hidden)]
+    #[inline]
+    pub fn poll_pair<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        make: impl FnOnce((&[u8], &[u8])) -> T,
+    ) -> Next<T> {
+        self.poll_decoded(context, |scan| Ok(make(scan.pair())))
+    }
+
+    /// Like [`poll_pair`](Self::poll_pair), with the length of the value in its place. It suits a
+    /// scan [`without_values`](Self::without_values).
+    #[doc(hidden)]
+    #[inline]
+    pub fn poll_size<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        make: impl FnOnce(&[u8], usize) -> T,
+    ) -> Next<T> {
+        self.poll_decoded(context, |scan| Ok(make(scan.key(), scan.value_len())))
     }
 }
 

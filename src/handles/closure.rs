@@ -37,8 +37,7 @@ pub(super) fn run<T>(
 
     impl Drop for Running {
         fn drop(&mut self) {
-            STORE.set(ptr::null());
-            let _ = READS.try_with(RefCell::take);
+            end_rules();
         }
     }
 
@@ -50,6 +49,12 @@ pub(super) fn run<T>(
     // This fails only in the destructor of another thread-local value. See `join`.
     let _ = READS.try_with(|slot| slot.replace(Some(reads)));
     Ok(closure(transaction))
+}
+
+/// Ends the rules of the running closure.
+pub(crate) fn end_rules() {
+    STORE.set(ptr::null());
+    let _ = READS.try_with(RefCell::take);
 }
 
 /// Returns the transaction through which this thread must read `store`, if there is one.

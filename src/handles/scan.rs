@@ -211,9 +211,13 @@ impl Scan {
     /// Decodes the current key, and returns it with the length of its value.
     #[inline]
     pub(super) fn decode_size<K: KeyType>(&self) -> Result<(K::Owned, usize)> {
-        let has_deadline = self.expiry.is_some();
-        let len = if has_deadline { self.value().bytes().len() } else { self.merge.value_len() };
-        Ok((self.decode_key::<K>()?, len))
+        Ok((self.decode_key::<K>()?, self.value_len()))
+    }
+
+    /// Returns the length of the current value, even if the scan skips values.
+    #[inline]
+    pub(super) fn value_len(&self) -> usize {
+        if self.expiry.is_some() { self.value().bytes().len() } else { self.merge.value_len() }
     }
 
     #[inline(always)]
