@@ -11,9 +11,33 @@ const REMEDIES: &[(&str, &str)] = &[
     ("`expiring_keyspace`", "`expiring=True`"),
     ("`Db::ingest`", "`db.ingest()`"),
     ("`Options::stale_replica`", "`stale=True` without `replicated`"),
+    ("`strandline cluster recover` (`Node::recover` in the library)", "`db.recover`"),
+    ("`cluster recover` (`Node::recover` in the library)", "`db.recover`"),
     ("`Node::recover`", "`db.recover`"),
+    ("`Options::backups`", "`backups`"),
     ("as in `tx.put`", "as in `tx.put` or `tx[key] = value`"),
-    ("inside a transaction or a command", "inside a transaction"),
+    (
+        "inside a transaction or a command",
+        "inside a transaction, or in a task that the transaction has started",
+    ),
+    (
+        "run `strandline cluster init` to found one here (`NodeOptions::init` in the library)",
+        "pass `init=True` to `Node` to found one here",
+    ),
+    (
+        "a server or a replicated store; it may be part of another store, so check the settings \
+         and the mounts",
+        "a server or a replicated store; open it with `replicated=Node(...)`, or read it with \
+         `stale=True`",
+    ),
+    (
+        "'replicated', not 'embedded'; restore it with the program that wrote it",
+        "'replicated', not 'embedded'; pass `replicated=True`",
+    ),
+    (
+        "'embedded', not 'replicated'; restore it with the program that wrote it",
+        "'embedded', not 'replicated'; leave out `replicated=True`",
+    ),
     (
         "its own types, or if one of them was renamed, give its original name to \
          `Db::with_type_name`",
@@ -107,6 +131,9 @@ fn of_store(error: &Error) -> PyErr {
 
 /// A failure of the store itself has its usual class. Any other is also a `BackupError`.
 fn of_backup(error: backup::Error) -> PyErr {
+    if matches!(error, backup::Error::Gap(_)) {
+        return raise("BackupGapError", message(error));
+    }
     let is_of_store = matches!(error, backup::Error::Store(_));
     let error = Error::from(error);
     let class = match error {

@@ -6,6 +6,7 @@
 //! | `operating` | statistics, backups, the cluster and the log |
 //! | `store` | opening and closing, keyspaces, and reopening in a child of `fork` |
 //! | `codec` | converts keys and values between Python's objects and bytes |
+//! | `arguments` | converts other arguments, such as spans and options |
 //! | `waiting` | drives the library's futures for a thread or an event loop |
 //! | `errors` | turns the library's errors into exceptions |
 //! | `testing` | crash tests |
@@ -18,13 +19,13 @@
 //!   Python code. A `fork` therefore never copies one that is held. The exceptions say why they are
 //!   safe.
 
+mod arguments;
 mod codec;
 mod errors;
 mod handles;
 mod operating;
 mod store;
 mod testing;
-mod units;
 mod waiting;
 
 #[pyo3::pymodule]
@@ -53,6 +54,7 @@ mod _native {
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
         crate::errors::load_classes(module.py())?;
         crate::handles::prepare_blocks(module.py())?;
+        crate::waiting::prepare(module.py())?;
         crate::operating::collect_log();
         Ok(())
     }

@@ -7,8 +7,8 @@ use pyo3::exceptions::{PyAssertionError, PyValueError};
 use pyo3::prelude::*;
 use strandline::testing::{self, Fault, Stop, TestDisk};
 
+use crate::arguments::{Seconds, timestamp};
 use crate::errors::Result;
-use crate::units::{Seconds, timestamp};
 
 /// The simulated disk of one call of a workload or a check.
 #[pyclass(frozen)]

@@ -19,6 +19,7 @@ from ._mappings import Batch, Cursor, Keyspace, Snapshot, Transaction
 from ._types import JSON, MSGPACK, PICKLE, Codec, RustType
 from .errors import (
     BackupError,
+    BackupGapError,
     ChangesTrimmedError,
     ClosedError,
     CompactionCancelledError,
@@ -45,6 +46,7 @@ __all__ = [
     "Archiver",
     "Backup",
     "BackupError",
+    "BackupGapError",
     "BackupSchedule",
     "Backups",
     "Batch",

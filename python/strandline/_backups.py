@@ -8,7 +8,7 @@ from datetime import datetime, timezone
 from typing import TYPE_CHECKING
 
 from . import _native
-from ._types import Path
+from ._types import Path, Seconds
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -23,12 +23,12 @@ class Backup:
     """The id of the store. It is 1, unless a node has several."""
     time: float
     position: int
-    """The log index of its last entry, which `restore` accepts as `at`. It equals the store's position at the time,
-    except after a forced recovery, and in a restored store that has had no commit."""
+    """The position of its last commit, which `restore` accepts as `at`, and at which a change feed can continue.
+    After `Db.recover`, it lacks the jump that the store's positions have made, so only `restore` accepts it."""
     table_bytes: int
     """The size of its tables, including those that it shares with other backups."""
     archived_position: int
-    """The archived log restores any log index from `position` up to this one."""
+    """The archived log restores any position from `position` up to this one."""
     archived_time: float
 
 
@@ -60,7 +60,7 @@ class BackupSchedule:
     """
 
     target: Path
-    every: float = 24 * 3600
+    every: Seconds = 24 * 3600
     keep: int = 7
     key: bytes | None = field(default=None, repr=False)
 
@@ -86,7 +86,7 @@ class Backups:
         """Reads every object and checks its checksum, and checks that no backup lacks an object."""
         return Verified(*self._native.verify())
 
-    def prune(self, keep: int, *, every: float = 0, dry_run: bool = False) -> Pruned:
+    def prune(self, keep: int, *, every: Seconds = 0, dry_run: bool = False) -> Pruned:
         """Deletes all but the newest `keep` backups, and what restores any moment of `keep` times `every` seconds."""
         return Pruned(*self._native.prune(keep, every, dry_run))
 
@@ -111,7 +111,11 @@ class Archiver:
         return Backup(**self._native.backup())
 
     def archive_log(self) -> None:
-        """Uploads the commits since the last call or backup, so that each of them can be restored."""
+        """Uploads the commits since the last call or backup, so that each of them can be restored.
+
+        After a restart, it continues the log of the previous archiver. If the store no longer has those commits, or
+        has no backup yet, it raises `BackupGapError`.
+        """
         self._native.archive_log()
 
     def close(self) -> None:
@@ -127,6 +131,8 @@ def _point(at: object) -> str:
         return at.astimezone(timezone.utc).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
     if isinstance(at, (int, str)) and not isinstance(at, bool):
         return str(at)
+    if isinstance(at, float):
+        raise TypeError("`at` cannot be a float, which could be a position or a time; pass datetime.fromtimestamp(at)")
     raise TypeError(f"`at` must be a position, a datetime, or a backup or its name, not {type(at).__name__}")
 
 
@@ -141,7 +147,7 @@ def restore(
     """Restores the backups in `target` into the empty directory `path`. Encrypted ones need their `key`.
 
     `at` is a position, a time, or a backup or its name. Without it, the result is the latest archived state.
-    Pass `replicated=True` for the backup of a replicated store, and open it as the only node of a new cluster.
-    Returns the names of that cluster's stores that had no backup, and so were not restored.
+    Pass `replicated=True` for the backup of a replicated store, and open it as the only node of a new cluster, with
+    `Node(..., init=True)`. Returns the names of that cluster's stores that had no backup, and so were not restored.
     """
     return Backups(target, key=key)._native.restore(path, replicated, _point(at))

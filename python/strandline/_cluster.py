@@ -8,11 +8,12 @@ from typing import Any, Literal, NamedTuple
 
 from . import _native
 from ._feeds import LeadershipFeed
-from ._types import Path
+from ._types import Path, Seconds
 
 
 class Node:
-    """One node of a replicated store. `address` is its `HOST:PORT`, and `join` lists the nodes as `HOST:PORT,...`.
+    """One node of a replicated store. `address` is its `HOST:PORT`, and `join` is a list of the nodes, or a string of
+    them with commas.
 
     The first `open` waits until the node has joined their cluster, or until all of them run and have founded one, for
     at most `join_timeout`. With `init=True` the node founds a cluster alone, unless a listed node belongs to one.
@@ -31,7 +32,7 @@ class Node:
     def __init__(
         self,
         address: str,
-        join: str,
+        join: str | Iterable[str],
         *,
         cluster_name: str = "",
         secret_file: Path | None = None,
@@ -41,9 +42,9 @@ class Node:
         init: bool = False,
         witness: bool = False,
         listen: str | None = None,
-        request_timeout: float = 10.0,
-        join_timeout: float | None = None,
-        election_timeout: float | None = None,
+        request_timeout: Seconds = 10.0,
+        join_timeout: Seconds | None = None,
+        election_timeout: Seconds | None = None,
         lease_reads: int | None = None,
         retention_bytes: int | None = None,
         snapshot_bytes_per_second: int | None = None,
@@ -51,6 +52,7 @@ class Node:
         commit: Literal["majority", "all"] | None = None,
         min_in_sync: int | None = None,
     ) -> None:
+        join = join if isinstance(join, str) else ",".join(join)
         tls = None if tls is None else (*tls,)
         self._node = _native.Node(address, join, dict(locals()))
 
@@ -133,7 +135,10 @@ class ClusterCalls(_native.Handle[Any, Any]):
         self._group().set_preferred_leader(id)
 
     def transfer_leadership(self, to: int) -> None:
-        """Makes the node `to` the leader without losing a write. Call it on the leader."""
+        """Makes the node `to` the leader without losing a write. Call it on the leader.
+
+        Another node raises `UnavailableError` with the name of the leader, however often the call is repeated.
+        """
         self._group().transfer_leadership(to)
 
     def snapshot_failure(self) -> str | None:
@@ -141,7 +146,10 @@ class ClusterCalls(_native.Handle[Any, Any]):
         return self.status().snapshot_failure
 
     def remove_node(self, id: int, *, force: bool = False) -> None:
-        """Removes another node. Without `force`, the store must keep a running majority and a spare copy."""
+        """Removes a node. Without `force`, the store must keep a running majority and a spare copy.
+
+        Call it on a node that stays. A follower can remove itself too, after which its calls fail.
+        """
         self._group().remove_node(id, force)
 
     def raise_cluster_version(self) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -11,11 +12,13 @@ from ._backups import Archiver, Backup, Backups, BackupSchedule
 from ._cluster import ClusterCalls, Node
 from ._health import Health, Problem
 from ._mappings import Keyspace, check_keyspace
-from ._types import Codec, K, Path, RustType, V, native_types
+from ._types import Codec, K, Path, RustType, Seconds, V, explain_types, native_types
 from .errors import Error
 
 if TYPE_CHECKING:
     from typing_extensions import Self
+
+    from . import aio
 
 
 class KeyspaceOptions(NamedTuple):
@@ -33,6 +36,16 @@ def _typed(handle: _native.Handle[K, V], keys: object, values: object) -> Keyspa
     keyspace = Keyspace(handle)
     keyspace._types = (keys, values)
     return keyspace
+
+
+def _open_keyspace(
+    db: Db, name: str, keys: object, values: object, *, expires: bool, creates: bool
+) -> _native.Handle[Any, Any] | None:
+    try:
+        return db._open_keyspace(name, native_types(keys, values), expires, creates)
+    except ValueError as error:
+        error.args = (explain_types(str(error)),)
+        raise
 
 
 class Db(Keyspace[bytes, bytes], ClusterCalls):
@@ -62,7 +75,7 @@ class Db(Keyspace[bytes, bytes], ClusterCalls):
 
         Only a keyspace that was created with `expiring=True` accepts a `ttl`.
         """
-        handle = self._open_keyspace(name, native_types(keys, values), expiring, True)
+        handle = _open_keyspace(self, name, keys, values, expires=expiring, creates=True)
         assert handle is not None
         return _typed(handle, keys, values)
 
@@ -80,7 +93,7 @@ class Db(Keyspace[bytes, bytes], ClusterCalls):
         if keys is None and values is None:
             handle = self._raw_keyspace(name)
         else:
-            handle = self._open_keyspace(name, native_types(keys, values), False, False)
+            handle = _open_keyspace(self, name, keys, values, expires=False, creates=False)
         return None if handle is None else _typed(handle, keys, values)
 
     def keyspace_names(self) -> list[str]:
@@ -156,7 +169,10 @@ class Db(Keyspace[bytes, bytes], ClusterCalls):
         return Archiver(self._store(), Backups(target, key=key))
 
     def health(self) -> Health:
-        """Says whether all is well on this node. It never waits, so it suits a health endpoint."""
+        """Says whether all is well on this node. It never waits, so it suits a health endpoint.
+
+        In a child of `fork`, it reports only on the child's own read-only view, after catching up.
+        """
         is_ok, problems = _native.health(self._store())
         return Health(is_ok, [Problem(*fields) for fields in problems])
 
@@ -179,6 +195,7 @@ class Db(Keyspace[bytes, bytes], ClusterCalls):
         """Syncs all writes and unlocks the directory. Closing twice is harmless.
 
         A snapshot, iterator, cursor or feed keeps files of the store open until it is deleted.
+        After Ctrl-C, the store goes on closing in the background. Call this again to wait for the outcome.
         """
         self._store().close()
 
@@ -198,7 +215,7 @@ def open(
     memtable_size: int | None = None,
     compaction_rate: int | None = None,
     scrub_rate: int | None = None,
-    sync_interval: float | None = None,
+    sync_interval: Seconds | None = None,
     retain_commits: int = 0,
     replicated: Node | None = None,
     keyspaces: Mapping[str, KeyspaceOptions] | None = None,
@@ -220,6 +237,10 @@ def open(
     if backups is not None and not isinstance(backups, BackupSchedule):
         raise TypeError(f"expected a BackupSchedule, not {type(backups).__name__}")
 
+    path = os.fsdecode(path)
+    if os.path.isfile(path):
+        raise NotADirectoryError(errno.ENOTDIR, "a store is a directory, but this is a file", path)
+
     settings = dict(locals())
     settings["keyspaces"] = [(name, *options) for name, options in (keyspaces or {}).items()]
     settings["backups"] = backups and (os.fspath(backups.target), backups.key, backups.every, backups.keep)
@@ -232,6 +253,8 @@ def temporary() -> Db:
     return of_store(_native.Store.temporary())
 
 
-def metrics(stores: Mapping[str, Db]) -> str:
+def metrics(stores: Mapping[str, Db | aio.Db]) -> str:
     """Returns the health and the statistics of open stores as a page for Prometheus, labelled with their names here."""
+    if isinstance(stores, _native.Handle):
+        raise TypeError('expected stores by their names, as in metrics({"orders": db})')
     return _native.metrics([(name, db._store()) for name, db in stores.items()])

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from . import _native
+from ._types import Seconds
 
 if TYPE_CHECKING:
     from ._mappings import Keyspace
@@ -47,6 +48,8 @@ class Commit(_CommitFields):
 
     def changes_in(self, keyspace: _native.Handle[Any, Any]) -> list[Change]:
         """Returns the changes to the keys of `keyspace`, in its types. One feed can thus follow several keyspaces."""
+        if not isinstance(keyspace, _native.Handle):
+            raise TypeError(f"expected a Keyspace, not {type(keyspace).__name__}")
         if self._raw is None:
             raise ValueError("only a commit that comes straight from a feed knows its keyspaces")
         return [Change(*fields) for fields in self._raw.changes_in(keyspace)]
@@ -78,7 +81,7 @@ class Feed(Iterator[Commit]):
         assert commit is not None
         return commit
 
-    def poll(self, timeout: float | None = 0) -> Commit | None:
+    def poll(self, timeout: Seconds | None = 0) -> Commit | None:
         """Returns the next commit, or `None` if there is none within `timeout` seconds.
 
         That includes the time in which a node that has just joined fetches it. The next call continues the fetch.
@@ -118,7 +121,7 @@ class LeadershipFeed(Iterator[Leadership]):
         assert leadership is not None
         return leadership
 
-    def poll(self, timeout: float | None = 0) -> Leadership | None:
+    def poll(self, timeout: Seconds | None = 0) -> Leadership | None:
         """Returns the next change, or `None` if there is none within `timeout` seconds."""
         found = self._feed.next(timeout)
         return None if found is None else Leadership(*found)

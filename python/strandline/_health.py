@@ -42,7 +42,10 @@ class Health:
 
 @dataclass(frozen=True)
 class LostRange:
-    """Keys from `start` up to but excluding `end` that may be missing. Compare typed ones through `encode_key`."""
+    """Keys from `start` up to but excluding `end` that may be missing.
+
+    The bounds are bytes. In a typed keyspace, compare them with `encode_key`, or try `decode_key`.
+    """
 
     keyspace: str
     start: bytes

@@ -112,16 +112,16 @@ async def store_scan(call: _native.Call[_native.AsyncRows[_T]]) -> AsyncIterator
             yield found
 
 
-async def in_daemon_thread(work: Callable[[], _T]) -> _T:
-    """Like `asyncio.to_thread`, but a program can end without waiting for a call that it has cancelled."""
+def in_daemon_thread(work: Callable[[], _T]) -> Future[_T]:
+    """Starts `work`, which cannot be cancelled. Unlike with `asyncio.to_thread`, a program can end without waiting."""
     future: Future[_T] = Future()
+    future.set_running_or_notify_cancel()
 
     def run() -> None:
-        if future.set_running_or_notify_cancel():
-            try:
-                future.set_result(work())
-            except BaseException as error:  # noqa: BLE001
-                future.set_exception(error)
+        try:
+            future.set_result(work())
+        except BaseException as error:  # noqa: BLE001
+            future.set_exception(error)
 
     threading.Thread(target=run, name="strandline-open", daemon=True).start()
-    return await asyncio.wrap_future(future)
+    return future

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from . import _native, _pickling
 from ._feeds import Feed
-from ._types import K, V
+from ._types import K, Seconds, V
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -43,8 +43,11 @@ class ProcessLocal:
 
 
 def check_keyspace(keyspace: object) -> None:
-    if not isinstance(keyspace, Keyspace):
-        raise TypeError(f"expected a Keyspace, not {type(keyspace).__name__}")
+    if isinstance(keyspace, Keyspace):
+        return
+    if isinstance(getattr(keyspace, "blocking", None), Keyspace):
+        raise TypeError("expected a blocking Keyspace, not one of strandline.aio; pass its attribute `blocking`")
+    raise TypeError(f"expected a Keyspace, not {type(keyspace).__name__}")
 
 
 class _Keys(KeysView[K]):
@@ -166,12 +169,14 @@ class _Atomic(_native.Handle[K, V], ProcessLocal):
 
     __slots__ = ()
 
-    def __enter__(self) -> Self:
-        self._enter()
-        return self
+    if TYPE_CHECKING:
 
-    def __exit__(self, kind: object, error: object, traceback: object) -> None:
-        self._exit(kind is None)
+        def __enter__(self) -> Self: ...
+        def __exit__(self, kind: object, error: object, traceback: object) -> None: ...
+
+    else:
+        __enter__ = _native.Handle._enter
+        __exit__ = _native.Handle._exit
 
     def position(self) -> int:
         """After the `with` block, or after `transact`, returns the position of its commit."""
@@ -215,7 +220,7 @@ class Transaction(_native.Writer[K, V], _Reads[K, V], _Atomic[K, V], Savepoints[
     """A serializable transaction. The end of its `with` block may raise `ConflictError`.
 
     Within the block, a read of the store is a read of the transaction, and a write to the store raises
-    `NestedTransactionError`. That holds only for the block's own thread and `asyncio` task.
+    `NestedTransactionError`. That also holds for the tasks and `to_thread` calls that the block starts, until it ends.
     """
 
     __slots__ = ()
@@ -265,17 +270,20 @@ class Keyspace(_native.Writer[K, V], _Reads[K, V], MutableMapping[K, V]):
         """The name that the keyspace has now. A handle stays with its keyspace if that is renamed."""
         return self._name()
 
-    def pop(self, key: K, *default: Any) -> Any:
-        return self.transact(lambda tx: tx.pop(key, *default))
-
     def popitem(self) -> tuple[K, V]:
         """Removes and returns the pair with the lowest key."""
         return self.transact(lambda tx: tx.popitem())
 
-    def setdefault(self, key: K, default: V = b"") -> V:  # type: ignore[assignment]
-        return self.transact(lambda tx: tx.setdefault(key, default))
-
     if not TYPE_CHECKING:
+
+        def pop(self, key: K, *default: Any) -> Any:
+            return self.transact(lambda tx: tx.pop(key, *default))
+
+        def setdefault(self, key: K, default: Any = None) -> Any:
+            """Without a `default`, it stores `None` as a `dict` does, or `b""` if the values are bytes."""
+            if default is None and self._types[1] in (None, bytes):
+                default = b""
+            return self.transact(lambda tx: tx.setdefault(key, default))
 
         def update(self, other: Any = (), /, **named: Any) -> None:
             """Writes all pairs in one batch, which holds up to 128 MiB."""
@@ -313,7 +321,7 @@ class Keyspace(_native.Writer[K, V], _Reads[K, V], MutableMapping[K, V]):
         """
         return Batch(self._ingest())
 
-    def snapshot(self, *, max_age: float | None = None) -> Snapshot[K, V]:
+    def snapshot(self, *, max_age: Seconds | None = None) -> Snapshot[K, V]:
         """Returns a view with every write that has been acknowledged.
 
         With `max_age`, it may lack those of that many seconds. A replicated store then rarely needs a round trip.
@@ -329,14 +337,7 @@ class Keyspace(_native.Writer[K, V], _Reads[K, V], MutableMapping[K, V]):
 
         `body` is covered like the block of a `Transaction`. It cannot be an `async def` or a generator function.
         """
-
-        def attempt(handle: _native.Handle[K, V]) -> _T:
-            result = body(Transaction(handle))
-            if result is not None:
-                _check_has_run(body, result)
-            return result
-
-        return self._transact(attempt)
+        return self._transact(body, Transaction, _check_has_run)
 
     def changes(self, after: int) -> Feed:
         """Follows the commits after the position `after`. A `Db` reports those of all keyspaces."""

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import json
 import pickle
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import timedelta
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, get_args, get_origin
 
@@ -27,6 +29,7 @@ else:
     T = TypeVar("T")
 
 Path: TypeAlias = str | PathLike[str]
+Seconds: TypeAlias = float | timedelta
 
 
 @dataclass(frozen=True)
@@ -34,6 +37,7 @@ class Codec(Generic[T]):
     """Stores values through your own pair of functions.
 
     A keyspace records `name`, and refuses a codec with another one. It must not contain NUL, `+` or `@`.
+    If a function raises `KeyError`, the call raises `ValueError`, so that the key does not seem to be missing.
     """
 
     name: str
@@ -77,7 +81,7 @@ MSGPACK: RustType[Any] = RustType("MessagePack")
 PICKLE: Codec[Any] = Codec("Pickle", _encode_pickle, pickle.loads)
 """Any value that can be pickled. Reading one can run code, so use it only for a store that you trust."""
 
-_SCALARS: dict[object, str] = {str: "String", int: "i64", float: "f64", bool: "bool"}
+_SCALARS: dict[type, str] = {str: "String", int: "i64", float: "f64", bool: "bool"}
 
 NativeTypes: TypeAlias = tuple[str, str, tuple[Callable[[Any], bytes], Callable[[bytes], Any]] | None]
 
@@ -118,3 +122,26 @@ def native_types(keys: object, values: object) -> NativeTypes:
     """Returns the names of both types, and the functions of a codec."""
     functions = (values.encode, values.decode) if isinstance(values, Codec) else None
     return _name_of_keys(keys), _name_of_values(values), functions
+
+
+# How Python writes each part of the name of a type.
+_SPELLINGS = (
+    {name: part.__name__ for part, name in _SCALARS.items()}
+    | {"Bytes": "bytes", "Vec<u8>": "bytes", "(": "tuple[", ",)": "]", ")": "]", ", ": ", "}
+    | {JSON.name: "strandline.JSON", MSGPACK.name: "strandline.MSGPACK", PICKLE.name: "strandline.PICKLE"}
+)
+
+
+def _spell(name: str) -> str | None:
+    parts = re.findall(r"Vec<u8>|\w+|,\)|, |.", name)
+    return "".join(_SPELLINGS[part] for part in parts) if all(part in _SPELLINGS for part in parts) else None
+
+
+def explain_types(message: str) -> str:
+    """Adds to the error about a keyspace of other types the arguments with which it opens."""
+    found = re.search(r"it was created as <(\(.*?\)|[^,]*), ([^,]*)>, not <", message)
+    if found is None:
+        return message
+    keys = _spell(found[1]) or f"RustType({found[1]!r})"
+    values = _spell(found[2]) or f"the Codec or RustType with the name {found[2]!r}"
+    return f"{message}: keys={keys}, values={values}"

@@ -16,14 +16,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeAlias, TypeVar, overload
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeAlias, TypeVar, overload
 
 from . import _db, _mappings, _native
 from ._feeds import Commit, Leadership, to_commit
 from ._health import Health
 from ._loop import in_daemon_thread, store_call, store_scan
-from ._types import Codec, K, RustType, V
+from ._types import Codec, K, RustType, Seconds, V
 from .errors import ConflictError
 
 if TYPE_CHECKING:
@@ -54,8 +57,15 @@ async def _outlast(retries: _native.Retries) -> None:
                 return
 
 
-# The methods are ordinary functions that return coroutines. A call thus belongs to the transaction of the task that
-# makes it, even if `asyncio.gather` or `wait_for` runs it in another task.
+def _run(body: Callable[[Transaction[K, V]], Awaitable[_T]], tx: Transaction[K, V]) -> Awaitable[_T]:
+    running = body(tx)
+    if not inspect.isawaitable(running):
+        raise TypeError("transact of strandline.aio needs an `async def`; pass other functions to `blocking.transact`")
+    return running
+
+
+# The methods are ordinary functions that return coroutines. A call thus checks its arguments at once, and belongs to
+# the transaction in which it is made, wherever it is awaited.
 class _Reads(_native.Calls[K, V], _mappings.ProcessLocal):
     __slots__ = ()
 
@@ -143,7 +153,7 @@ class _Atomic(_native.Calls[K, V], _mappings.ProcessLocal):
     def __setitem__(self, key: K, value: V) -> None:
         self._writes[key] = value
 
-    def put(self, key: K, value: V, *, ttl: float | None = None) -> None:
+    def put(self, key: K, value: V, *, ttl: Seconds | None = None) -> None:
         """Sets `key` to `value`. In an expiring keyspace, the key disappears after `ttl` seconds."""
         self._writes.put(key, value, ttl=ttl)
 
@@ -180,7 +190,7 @@ class Transaction(_Atomic[K, V], _Reads[K, V], _mappings.Savepoints[K, V]):
     """A serializable transaction. Its reads are awaited. The end of its block may raise `ConflictError`.
 
     Within the block, a read of the store is a read of the transaction, and a write to the store raises
-    `NestedTransactionError`. That holds only for the calls that the block's own task makes.
+    `NestedTransactionError`. That also holds for the tasks and `to_thread` calls that the block starts, until it ends.
     """
 
     def on(self, keyspace: Keyspace[_K, _V]) -> Transaction[_K, _V]:
@@ -232,7 +242,10 @@ class Keyspace(_Reads[K, V]):
         _mappings.check_keyspace(blocking)
         self.blocking = blocking
 
-    def put(self, key: K, value: V, *, ttl: float | None = None) -> _Async[None]:
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"cannot pickle a {type(self).__name__} of strandline.aio; pass its attribute `blocking`")
+
+    def put(self, key: K, value: V, *, ttl: Seconds | None = None) -> _Async[None]:
         """Sets `key` to `value`. In an expiring keyspace, the key disappears after `ttl` seconds."""
         return store_call(self._put(key, value, ttl))
 
@@ -265,8 +278,10 @@ class Keyspace(_Reads[K, V]):
         """Starts a batch, for use in an `async with` statement. `sync` overrides that of `open`."""
         return Batch(self._batch(sync))
 
-    async def snapshot(self) -> Snapshot[K, V]:
-        """Returns a view with every write that has been acknowledged."""
+    async def snapshot(self, *, max_age: Seconds | None = None) -> Snapshot[K, V]:
+        """Returns a view with every write that has been acknowledged, or with `max_age` all but the latest ones."""
+        if max_age is not None:
+            return Snapshot(await asyncio.to_thread(self._stale_snapshot, max_age))
         return Snapshot(await store_call(self._begin_snapshot()))
 
     def transaction(self, *, sync: bool | None = None) -> _Beginning[K, V]:
@@ -284,7 +299,7 @@ class Keyspace(_Reads[K, V]):
             has_returned = False
             try:
                 async with beginning as tx:
-                    result = await body(tx)
+                    result = await _run(body, tx)
                     has_returned = True
             except ConflictError:
                 if not has_returned:
@@ -305,7 +320,7 @@ class Keyspace(_Reads[K, V]):
                 is_committing = False
                 try:
                     async with Transaction(handle) as tx:
-                        result = await body(tx)
+                        result = await _run(body, tx)
                     failure, is_committing = None, True
                 except Exception as error:  # noqa: BLE001
                     failure = error
@@ -375,17 +390,36 @@ class Db(Keyspace[bytes, bytes]):
         await asyncio.shield(asyncio.to_thread(self.blocking.close))
 
 
+# By process and directory, the end of an opening that was cancelled, but that still holds the lock.
+_cancelled: dict[tuple[int, str], Future[None]] = {}
+
+
 class _Opening:
     """A store that is yet to be opened, by `await` or by `async with`."""
 
-    def __init__(self, open_store: Callable[[], _db.Db]) -> None:
+    def __init__(self, path: Any, open_store: Callable[[], _db.Db]) -> None:
+        self._path = path
         self._open_store = open_store
 
     def __await__(self) -> Generator[Any, None, Db]:
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Db:
-        self._db = Db(await in_daemon_thread(self._open_store))
+        place = (os.getpid(), os.path.realpath(self._path))
+        while (earlier := _cancelled.get(place)) is not None and not earlier.done():
+            await asyncio.wrap_future(earlier)
+        _cancelled.pop(place, None)
+
+        def close() -> None:
+            with contextlib.suppress(Exception):
+                opened.result().close()
+
+        opened = in_daemon_thread(self._open_store)
+        try:
+            self._db = Db(await asyncio.wrap_future(opened))
+        except asyncio.CancelledError:
+            _cancelled[place] = in_daemon_thread(close)
+            raise
         return self._db
 
     async def __aexit__(self, kind: object, error: object, traceback: object) -> None:
@@ -395,7 +429,8 @@ class _Opening:
 def _with_arguments_of(open_store: Callable[_P, _db.Db]) -> Callable[_P, _Opening]:
     def open(*arguments: _P.args, **options: _P.kwargs) -> _Opening:
         """Opens a store, with the arguments of `strandline.open`. Await the result, or use it in `async with`."""
-        return _Opening(lambda: open_store(*arguments, **options))
+        path = arguments[0] if arguments else options.get("path", "")
+        return _Opening(path, lambda: open_store(*arguments, **options))
 
     return open
 

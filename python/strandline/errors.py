@@ -13,7 +13,10 @@ class ConflictError(Error):
 
 
 class NestedTransactionError(Error):
-    """The block or function of a transaction has written to its store directly, or has begun another transaction."""
+    """The block or function of a transaction has written to its store directly, or has begun another transaction.
+
+    A task that the block has started counts as a part of it, until the block ends.
+    """
 
 
 class ClosedError(Error, ValueError):
@@ -46,7 +49,7 @@ class IncompatibleError(Error):
 
 
 class UnavailableError(Error):
-    """No majority of a replicated store's nodes answers."""
+    """A replicated store cannot serve the call at present, usually because no majority of its nodes answers."""
 
 
 class UnknownOutcomeError(Error):
@@ -73,6 +76,10 @@ class BackupError(Error):
     """
 
 
+class BackupGapError(BackupError):
+    """The store's log no longer continues the archived one. Take a backup, after which `archive_log` works again."""
+
+
 class _BackupValueError(BackupError, ValueError):
     pass
 
@@ -90,7 +97,7 @@ class _BackupIncompatibleError(BackupError, IncompatibleError):
 
 
 class StorageError(Error):
-    """The disk failed. The write may or may not take effect."""
+    """The disk or the operating system failed, or refused a call. A write may or may not take effect."""
 
 
 class UncommittedWarning(ResourceWarning):

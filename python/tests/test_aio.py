@@ -2,11 +2,13 @@
 
 import asyncio
 import contextlib
+import contextvars
 import functools
 import os
+import pickle
 import threading
 import warnings
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
 from support import PATIENCE_S, Case, lone_node
@@ -38,6 +40,11 @@ def with_store(test: Callable[[Any, aio.Db], Coroutine[Any, Any, None]]) -> Call
 async def increment(tx: aio.Transaction[str, int]) -> int:
     tx["count"] = count = await tx.get("count", 0) + 1
     return count
+
+
+async def put_from_outside(db: aio.Db, key: bytes) -> None:
+    """Writes in a task that no transaction has started."""
+    await contextvars.Context().run(lambda: asyncio.create_task(db.put(key, os.urandom(8))))
 
 
 class Local(Case):
@@ -87,17 +94,58 @@ class Local(Case):
 
     @with_store
     async def test_a_transaction_covers_the_calls_of_its_task(self, db: aio.Db) -> None:
-        async def beside() -> None:
-            await db.put(b"read", b"changed")
-
         with self.assertRaises(strandline.ConflictError):
             async with db.transaction() as tx:
                 tx[b"own"] = b"1"
                 self.assertEqual(await asyncio.gather(db.get(b"own"), db.get(b"read")), [b"1", None])
                 self.assertRaises(strandline.NestedTransactionError, db.put, b"key", b"")
                 self.assertRaises(strandline.NestedTransactionError, db.transact, increment)
-                await asyncio.create_task(beside())
+                await put_from_outside(db, b"read")
         self.assertEqual([key async for key in db], [b"read"])
+
+    @with_store
+    async def test_a_helper_in_a_task_of_its_own_loses_no_increment(self, db: aio.Db) -> None:
+        counters = await db.keyspace("counters", keys=str, values=int)
+
+        async def load() -> int:
+            return await counters.get("count", 0)
+
+        async def in_task(tx: aio.Transaction[str, int]) -> None:
+            tx["count"] = await asyncio.create_task(load()) + 1
+
+        async def in_thread(tx: aio.Transaction[str, int]) -> None:
+            tx["count"] = await asyncio.to_thread(counters.blocking.get, "count", 0) + 1
+
+        await asyncio.gather(*map(counters.transact, 5 * [in_task, in_thread]))
+        self.assertEqual(await load(), 10)
+
+    @with_store
+    async def test_a_generator_covers_its_own_tasks_but_not_its_consumer(self, db: aio.Db) -> None:
+        async def look() -> bool:
+            return await db.contains(b"own")
+
+        async def steps() -> AsyncIterator[bool]:
+            async with db.transaction() as tx:
+                tx[b"own"] = b""
+                yield await look()
+                yield await asyncio.create_task(look())
+
+        async for is_covered_inside in steps():
+            self.assertEqual([is_covered_inside, await look()], [True, False])
+            await db.put(b"beside", b"")
+        self.assertTrue(await look())
+
+    @with_store
+    async def test_a_snapshot_may_be_stale(self, db: aio.Db) -> None:
+        await db.put(b"key", b"value")
+        self.assertEqual(await (await db.snapshot(max_age=0)).get(b"key"), b"value")
+
+    @with_store
+    async def test_a_mix_of_blocking_and_async_calls_is_explained(self, db: aio.Db) -> None:
+        self.assertRaisesRegex(TypeError, "attribute `blocking`", db.blocking.snapshot().on, db)
+        self.assertRaisesRegex(TypeError, "attribute `blocking`", pickle.dumps, db)
+        with self.assertRaisesRegex(TypeError, "async def"):
+            await db.transact(lambda tx: None)
 
     @with_store
     async def test_tasks_and_threads_lose_no_increment(self, db: aio.Db) -> None:
@@ -113,15 +161,12 @@ class Local(Case):
 
     @with_store
     async def test_a_retry_that_raises_or_is_cancelled_writes_nothing(self, db: aio.Db) -> None:
-        async def conflict() -> None:
-            await db.put(b"read", os.urandom(8))
-
         async def body(tx: aio.Transaction) -> None:
             await tx.get(b"read")
             tx[b"lost"] = b""
             attempts.append(tx)
             if len(attempts) == 1:
-                await asyncio.create_task(conflict())
+                await put_from_outside(db, b"read")
             else:
                 await end()
 
@@ -154,15 +199,12 @@ class Local(Case):
 
     @with_store
     async def test_a_cancelled_retry_has_its_outcome_before_the_task_goes_on(self, db: aio.Db) -> None:
-        async def conflict() -> None:
-            await db.put(b"read", os.urandom(8))
-
         async def body(tx: aio.Transaction) -> None:
             await tx.get(b"read")
             if not attempts:
                 attempts.append(tx)
                 tx[b"other"] = b""
-                await asyncio.create_task(conflict())
+                await put_from_outside(db, b"read")
                 return
             # The first attempt has not written this key, so no lock holds up the later write.
             tx[b"key"] = b"early"
@@ -251,3 +293,21 @@ class Replicated(Local):
 class Unsynced(Local):
     def options(self) -> dict[str, Any]:
         return {"sync": False}
+
+
+class Opening(Case):
+    def test_a_store_opens_after_its_opening_was_cancelled(self) -> None:
+        async def open_store() -> aio.Db:
+            return await aio.open(path)
+
+        async def main() -> None:
+            for _ in range(2):
+                cancelled = asyncio.create_task(open_store())
+                await asyncio.sleep(0)
+                cancelled.cancel()
+                await asyncio.wait([cancelled])
+            async with aio.open(path) as db:
+                await db.put(b"key", b"")
+
+        path = self.directory()
+        asyncio.run(main())

@@ -1,7 +1,9 @@
 """Tests of what the block or function of a transaction covers, and of handles that are misused."""
 
 import asyncio
+import contextlib
 import copy
+import gc
 import socket
 import subprocess
 import sys
@@ -90,20 +92,94 @@ class Local(unittest.TestCase):
         db[b"later"] = b""
         self.assertEqual((list(db), list(self.orders)), ([b"kept", b"later"], []))
 
-    def test_a_block_covers_only_its_own_task_and_store(self) -> None:
-        async def beside() -> None:
-            self.assertNotIn(b"own", self.db)
-            self.db[b"beside"] = b""
+    def test_a_block_covers_only_its_own_store_and_the_tasks_that_it_starts(self) -> None:
+        async def look(turn: asyncio.Event) -> bool:
+            await turn.wait()
+            return b"own" in self.db
+
+        async def write(turn: asyncio.Event, key: bytes) -> None:
+            await turn.wait()
+            self.db[key] = b""
 
         async def main() -> None:
+            during, after = asyncio.Event(), asyncio.Event()
+            unrelated = asyncio.gather(look(during), write(during, b"unrelated"))
             with self.db.transaction() as tx, strandline.open(self.directory()) as other:
                 tx[b"own"] = other[b"key"] = b""
-                await asyncio.create_task(beside())
-                await asyncio.to_thread(self.db.put, b"thread", b"")
-                self.assertRaises(strandline.NestedTransactionError, self.db.put, b"key", b"")
+                during.set()
+                self.assertEqual(await unrelated, [False, None])
+
+                self.assertTrue(await asyncio.create_task(look(during)))
+                self.assertTrue(await asyncio.to_thread(self.db.__contains__, b"own"))
+                for started in (asyncio.create_task(write(during, b"no")), asyncio.to_thread(self.db.put, b"no", b"")):
+                    with self.assertRaises(strandline.NestedTransactionError):
+                        await started
+                outliving = asyncio.create_task(write(after, b"outliving"))
+            after.set()
+            await outliving
 
         asyncio.run(main())
-        self.assertEqual(list(self.db), [b"beside", b"own", b"thread"])
+        self.assertEqual(list(self.db), [b"outliving", b"own", b"unrelated"])
+
+    def test_a_destructor_that_the_collector_runs_is_not_part_of_the_transaction(self) -> None:
+        db = self.db
+
+        class Garbage:
+            def __del__(self) -> None:
+                db[b"seen"] = db.get(b"seen", b"") + db.get(b"own", b".")
+                with db.transaction() as inner:
+                    inner[b"inner"] = b"1"
+                    inner[b"covered"] = db[b"inner"]
+
+        def collect(tx: strandline.Transaction) -> None:
+            tx[b"own"] = b"uncommitted"
+            cycle: list[object] = [Garbage()]
+            cycle.append(cycle)
+            del cycle
+            gc.collect()
+            self.assertEqual(db[b"own"], b"uncommitted")
+            del tx[b"own"]
+            tx[b"seen too"] = b""
+
+        with db.transaction() as tx:
+            collect(tx)
+        db.transact(collect)
+        on_other_thread(db.transact, collect)
+        self.assertEqual([db[b"seen"], db[b"covered"]], [b"...", b"1"])
+
+    def test_a_generator_that_has_yielded_does_not_cover_its_consumer(self) -> None:
+        db = self.db
+
+        def steps() -> Iterator[bool]:
+            with db.transaction() as tx:
+                tx[b"own"] = b""
+                yield b"own" in db
+                yield b"own" in db
+
+        def stacked() -> Iterator[bool]:
+            with contextlib.ExitStack() as stack:
+                stack.enter_context(db.transaction())[b"own"] = b""
+                yield b"own" in db
+
+        def managed() -> Iterator[bool]:
+            with manager():
+                yield b"own" in db
+
+        @contextlib.contextmanager
+        def manager() -> Iterator[None]:
+            with db.transaction() as tx:
+                tx[b"own"] = b""
+                yield
+
+        for generator in (steps, stacked, managed):
+            for is_covered_inside in generator():
+                self.assertEqual([is_covered_inside, b"own" in db], [True, False])
+                self.orders[b"beside"] = b""
+            del db[b"own"]
+
+        with manager():
+            self.assertIn(b"own", db)
+            self.assertRaises(strandline.NestedTransactionError, db.put, b"key", b"")
 
     def test_only_the_outermost_block_commits(self) -> None:
         def write(unit: strandline.Batch | strandline.Transaction) -> None:

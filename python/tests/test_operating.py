@@ -42,6 +42,30 @@ class Backups(Case):
         self.assertRaises(TypeError, self.restored, target, time.time())
         self.assertRaises(ValueError, self.restored, target, "yesterday")
 
+    def test_a_backup_of_a_restored_store_has_the_position_of_that_store(self) -> None:
+        db, first, second, path = self.open(), self.directory(), self.directory(), self.directory()
+        db[b"1"] = b""
+        db.backup(first)
+        strandline.restore(first, path)
+
+        restored = self.open(path)
+        backup = restored.backup(second)
+        [listed] = strandline.Backups(second).list()
+        self.assertEqual({backup.position, listed.position, listed.archived_position}, {restored.position()})
+        self.assertEqual(self.restored(second, backup.position), [b"1"])
+
+    def test_an_archiver_continues_after_a_restart(self) -> None:
+        path, target = self.directory(), self.directory()
+        with strandline.open(path, retain_commits=100) as db, db.archiver(target) as archiver:
+            self.assertRaises(strandline.BackupGapError, archiver.archive_log)
+            archiver.backup()
+            db[b"1"] = b""
+            archiver.archive_log()
+        with strandline.open(path, retain_commits=100) as db, db.archiver(target) as archiver:
+            db[b"2"] = b""
+            archiver.archive_log()
+        self.assertEqual([self.restored(target, None), len(strandline.Backups(target).list())], [[b"1", b"2"], 1])
+
     def test_backups_are_listed_verified_and_pruned(self) -> None:
         db, target = self.open(), self.directory()
         backups = strandline.Backups(target)

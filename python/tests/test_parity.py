@@ -104,8 +104,9 @@ def operations() -> set[str]:
 
     found = set()
     for file in SOURCE.rglob("*.rs"):
-        # The tests of Rust programs have `strandline.testing` as their counterpart, and the other two are internal.
-        if not {"testing", "keys", "store"} & set(file.relative_to(SOURCE).parts) and file.stem not in hidden_names:
+        # The tests of Rust programs have `strandline.testing` as their counterpart, and the others are internal.
+        is_skipped = {"testing", "test_scope.rs", "keys", "store"} & set(file.relative_to(SOURCE).parts)
+        if not is_skipped and file.stem not in hidden_names:
             found.update(operations_in(file.read_text(encoding="utf-8")))
     return {operation for operation in found if not hidden_names & set(operation.split("::"))}
 

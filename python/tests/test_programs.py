@@ -1,11 +1,10 @@
-"""Tests of what Python programs do as a matter of course: fork, exit, press Ctrl-C and read error messages."""
+"""Tests of what Python programs do as a matter of course: fork, exit and read error messages."""
 
-import _thread
+import datetime
 import os
 import pathlib
 import shutil
 import sys
-import time
 import traceback
 import unittest
 import warnings
@@ -13,7 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from support import PATIENCE_S, Case, free_addresses, lone_node, run_program
+from support import Case, free_addresses, lone_node, run_program
 
 import strandline
 
@@ -81,6 +80,22 @@ class Mappings(Case):
                 positions = {tx.position() for tx in threads.map(db.transact, 100 * [increment])}
             self.assertEqual([db[b"count"], len(positions)], [b"100", 100])
 
+    def test_an_error_of_a_codec_passes_neither_for_a_missing_key_nor_for_the_end(self) -> None:
+        db = self.open()
+        for decode in (lambda _: {}["field"], lambda _: next(iter(()))):
+            keyspace = db.keyspace("own", values=strandline.Codec("Own", bytes, decode))
+            keyspace[b"key"] = b"old"
+            self.assertRaisesRegex(ValueError, "codec", keyspace.setdefault, b"key", b"new")
+            self.assertRaisesRegex(ValueError, "codec", keyspace.pop, b"key", None)
+            self.assertRaisesRegex(ValueError, "codec", list, keyspace.values())
+        self.assertEqual(dict(db.existing_keyspace("own")), {b"key": b"old"})
+
+    def test_setdefault_stores_none_unless_the_values_are_bytes(self) -> None:
+        db = self.open()
+        notes = db.keyspace("notes", keys=tuple[str, int], values=strandline.JSON)
+        self.assertEqual([db.setdefault(b"key"), notes.setdefault(("a", 1)), notes["a", 1]], [b"", None, None])
+        self.assertEqual(notes.decode_key(notes.encode_key(("a", 1))), ("a", 1))
+
     def test_a_destructor_may_use_the_store_during_any_call(self) -> None:
         db = self.open(sync=False)
 
@@ -126,7 +141,9 @@ class Fork(Case):
         def check() -> None:
             for keyspace in (moons, reader, db.keyspace("satellites", keys=str, values=int)):
                 self.assertEqual([keyspace["io"], dict(keyspace.snapshot()), list(keyspace)], [1, {"io": 1}, ["io"]])
-            for call in (moons.clear, db.batch, lambda: snapshot.get(b"key")):
+            self.assertTrue(db.health().is_ok)
+            self.assertIn("orders", strandline.metrics({"orders": db}))
+            for call in (moons.clear, db.batch, lambda: snapshot.get(b"key"), lambda: db.keyspace("new")):
                 self.assertRaisesRegex(strandline.ForkedError, "open the store after the fork", call)
 
         def check_and_close() -> None:
@@ -218,61 +235,6 @@ class Exit(Case):
                 self.assertEqual(dict(left), {"atexit": "", "del": "2"})
 
 
-class CtrlC(Case):
-    def test_a_paced_compaction_is_cancelled(self) -> None:
-        db = self.open(compaction_rate=1024)
-        for _ in range(2):
-            db.update({b"%d" % key: os.urandom(100) for key in range(10_000)})
-            db.checkpoint(self.directory())
-        for call in (db.erase_deleted, db.compact_range):
-            with self.interrupted():
-                call()
-
-        with ThreadPoolExecutor(1) as other:
-            compaction = other.submit(db.compact_range)
-            self.wait_until(lambda: db.cancel_manual_compactions() or compaction.done())
-        self.assertIsInstance(compaction.exception(), strandline.CompactionCancelledError)
-
-    def test_a_node_stops_waiting_for_its_cluster_and_lets_go_of_its_directory(self) -> None:
-        path = self.directory()
-        own, absent = free_addresses(2)
-        with self.interrupted():
-            strandline.open(path, replicated=strandline.Node(own, f"{own},{absent}"))
-        with self.assertRaises(strandline.UnavailableError):
-            strandline.open(path, replicated=strandline.Node(own, f"{own},{absent}", join_timeout=0.1))
-
-    def test_an_interrupted_retry_has_its_outcome_before_the_program_goes_on(self) -> None:
-        db = self.open(replicated=lone_node())
-
-        def press_ctrl_c() -> None:
-            time.sleep(0.005)
-            _thread.interrupt_main()
-
-        def body(tx: strandline.Transaction) -> None:
-            if tx.get(b"read") is None:
-                tx[b"other"] = b""
-                other.submit(db.put, b"read", b"").result()
-                return
-            # This takes so long to commit that Ctrl-C comes meanwhile.
-            tx[b"key"] = bytes(8 << 20)
-            _thread.start_new_thread(press_ctrl_c, ())
-
-        with ThreadPoolExecutor(1) as other, self.interrupted(after_s=PATIENCE_S):
-            db.transact(body)
-            self.wait_until(lambda: False)
-        has_committed = b"key" in db
-        db[b"later"] = b""
-        self.assertEqual(b"key" in db, has_committed)
-
-    def test_a_feed_stops_waiting(self) -> None:
-        db = self.open()
-        leaders = db.leadership()
-        self.assertTrue(next(leaders).is_leader)
-        for feed in (db.changes(db.position()), leaders):
-            with self.interrupted():
-                next(feed)
-
-
 class Errors(Case):
     def test_a_remedy_is_one_of_python(self) -> None:
         path = self.directory()
@@ -295,6 +257,42 @@ class Errors(Case):
             with self.assertRaisesRegex(error, remedy) as raised:
                 call()
             self.assertNotIn("::", str(raised.exception))
+
+    def test_a_forgotten_argument_of_a_cluster_is_named(self) -> None:
+        node, local, of_node, of_local = (self.directory() for _ in range(4))
+        for path, target, options in [(node, of_node, {"replicated": lone_node()}), (local, of_local, {})]:
+            with strandline.open(path, **options) as db:
+                db[b"key"] = b""
+                db.backup(target)
+        [own] = free_addresses(1)
+        founder = strandline.Node(own, [own], join_timeout=datetime.timedelta(milliseconds=100))
+
+        cases: list[tuple[Callable[[], Any], str]] = [
+            (lambda: strandline.open(node), r"replicated=Node\(.*stale=True"),
+            (lambda: strandline.open(local, stale=True), "leave out `stale=True`"),
+            (lambda: strandline.salvage(local, self.directory(), stale=True), "leave out `stale=True`"),
+            (lambda: strandline.restore(of_node, self.directory()), "pass `replicated=True`"),
+            (lambda: strandline.restore(of_local, self.directory(), replicated=True), "leave out `replicated=True`"),
+        ]
+        for call, remedy in cases:
+            self.assertRaisesRegex(strandline.IncompatibleError, remedy, call)
+        self.assertRaisesRegex(strandline.UnavailableError, "pass `init=True`", self.open, replicated=founder)
+
+    def test_a_bad_argument_is_described_in_the_terms_of_python(self) -> None:
+        db = self.open()
+        db.keyspace("users", keys=tuple[str, tuple[int]], values=strandline.JSON)
+        cases: list[tuple[Callable[[], Any], type[Exception], str]] = [
+            (lambda: self.open(memory_budget=1e9), TypeError, "`memory_budget`.*float"),
+            (lambda: self.open(retain_commits=-1), ValueError, "`retain_commits`"),
+            (lambda: strandline.Node("", "", secret="text"), TypeError, "`secret`.*str"),
+            (lambda: strandline.open(__file__), NotADirectoryError, "this is a file"),
+            (lambda: db.put(b"key", b"", ttl=-1), ValueError, "seconds must be"),
+            (lambda: db.changes(-1), ValueError, "negative"),
+            (lambda: strandline.metrics(db), TypeError, "by their names"),
+            (lambda: db.keyspace("users"), ValueError, r"keys=tuple\[str, tuple\[int]], values=strandline.JSON"),
+        ]
+        for call, error, text in cases:
+            self.assertRaisesRegex(error, text, call)
 
     @unittest.skipIf(sys.platform == "win32", "Windows cannot change a file that is open")
     def test_the_error_of_a_backup_says_whether_the_store_is_at_fault(self) -> None:

@@ -21,6 +21,7 @@ def blocking(db: strandline.Db, codec: strandline.Codec[complex]) -> None:
 
     tides = db.keyspace("tides", keys=tuple[str, int], values=float)
     assert_type(tides.get(("Brest", 10)), float | None)
+    assert_type(tides.pop(("Brest", 10), None), float | None)
     assert_type(next(tides.prefix(("Brest",))), tuple[tuple[str, int], float])
     assert_type(next(reversed(tides.values())), float)
     assert_type(db.snapshot().on(tides).multi_get([("Brest", 10)]), list[float | None])

@@ -9,7 +9,9 @@ mod msgpack;
 use std::borrow::Cow;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
-use pyo3::exceptions::PyTypeError;
+use pyo3::exceptions::{
+    PyKeyError, PyStopAsyncIteration, PyStopIteration, PyTypeError, PyValueError,
+};
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyMemoryView, PyString};
 use strandline::{Error, Value, bindings};
@@ -114,7 +116,7 @@ impl Codec {
             Values::MessagePack(None) => Ok(msgpack::encode(value)?.into()),
             Values::MessagePack(Some(kind)) => Ok(msgpack::encode(&kind.coerce(value)?)?.into()),
             Values::Functions { encode, .. } => {
-                let encoded = encode.bind(value.py()).call1((value,))?;
+                let encoded = call(encode, value)?;
                 Ok(bytes_of(&encoded, "the result of `encode`", "")?.into_owned().into())
             }
         }
@@ -143,7 +145,7 @@ impl Codec {
         match &self.values {
             Values::Bytes => Ok(value.into_any()),
             Values::MessagePack(_) => self.decode_value(value.py(), value.as_bytes()),
-            Values::Functions { decode, .. } => Ok(decode.bind(value.py()).call1((value,))?),
+            Values::Functions { decode, .. } => Ok(call(decode, &value)?),
         }
     }
 
@@ -195,6 +197,22 @@ impl Codec {
         let default = || default.as_ref().map(|default| default.clone_ref(py));
         values.into_iter().map(|value| self.value_or(py, value, default())).collect()
     }
+}
+
+/// Calls a function of a codec. Its exception must not pass for a missing key or the end of a scan.
+fn call<'py>(function: &Py<PyAny>, value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+    let py = value.py();
+    function.bind(py).call1((value,)).map_err(|error| {
+        let is_misleading = error.is_instance_of::<PyKeyError>(py)
+            || error.is_instance_of::<PyStopIteration>(py)
+            || error.is_instance_of::<PyStopAsyncIteration>(py);
+        if !is_misleading {
+            return error;
+        }
+        let clear = PyValueError::new_err(format!("the codec of a keyspace has raised {error}"));
+        clear.set_cause(py, Some(error));
+        clear
+    })
 }
 
 /// Returns `range` without borrowing from Python's objects.

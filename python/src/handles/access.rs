@@ -16,6 +16,7 @@ use super::unit::{Edit, Unit, Writes};
 use crate::codec::{Codec, Range};
 use crate::errors::{Failure, Result};
 use crate::store::{Shared, Space, durability};
+use crate::waiting::wait_for_interrupted;
 
 /// One keyspace, as seen through a store, snapshot, batch or transaction.
 #[derive(Clone)]
@@ -167,10 +168,12 @@ impl Access {
     }
 
     /// Fails unless the caller may write to the store directly, or begin a batch or a transaction.
+    /// Then waits for any write that continues after Ctrl-C.
     #[inline]
     pub(super) fn check_writable(&self, py: Python<'_>) -> Result<()> {
         self.store().check_own()?;
-        blocks::check_outside(py, self.store())
+        blocks::check_outside(py, self.store())?;
+        wait_for_interrupted(py, self.store().origin.dir())
     }
 
     /// Returns a batch with only this write.

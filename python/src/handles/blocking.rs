@@ -1,6 +1,8 @@
 //! The classes whose methods block. The public mappings inherit these methods as they are, so the
 //! comments here are their docstrings.
 
+use std::borrow::Cow;
+use std::sync::Arc;
 use std::task::Poll;
 
 use pyo3::exceptions::PyKeyError;
@@ -12,10 +14,10 @@ use super::handle::Handle;
 use super::retries::transact;
 use super::rows::{Cursor, Rows, Shape};
 use super::unit::{Edit, commits_by_future};
+use crate::arguments::{Seconds, timestamp};
 use crate::codec::Range;
 use crate::errors::Result;
-use crate::units::{Seconds, timestamp};
-use crate::waiting::wait;
+use crate::waiting::{block_on, wait};
 
 type Object<'a, 'py> = &'a Bound<'py, PyAny>;
 
@@ -61,13 +63,14 @@ fn write(py: Python<'_>, access: &Access, edit: Edit<'_>) -> Result<()> {
         return unit.add(py, &*access.space.keyspace(py)?, edit);
     }
 
-    let is_by_future = commits_by_future(store, store.origin.syncs, edit.size());
+    let size = edit.size();
     let batch = access.batch_of(py, edit)?;
-    if is_by_future {
-        wait(py, async { Ok(batch.commit_async().await.map(drop)?) })
+    if commits_by_future(py, store, store.origin.syncs, size) {
+        block_on(py, batch.commit_async())??;
     } else {
-        Ok(py.detach(|| batch.commit().map(drop))?)
+        py.detach(|| batch.commit())?;
     }
+    Ok(())
 }
 
 fn missing(key: Object<'_, '_>) -> PyErr {
@@ -324,8 +327,21 @@ with_writes! {
             if has_existed { Ok(()) } else { Err(missing(key).into()) }
         }
 
-        fn _transact(this: &Bound<'_, Self>, body: Py<PyAny>) -> Result<Py<PyAny>> {
-            transact(this.py(), Self::access(this), |py, tx| Ok(body.call1(py, (Handle(tx),))?))
+        /// Passes each attempt to `body` as an instance of `class`. `check` gets `body` and its
+        /// result, unless that is `None`.
+        fn _transact(
+            this: &Bound<'_, Self>,
+            body: Py<PyAny>,
+            class: Py<PyAny>,
+            check: Py<PyAny>,
+        ) -> Result<Py<PyAny>> {
+            transact(this.py(), Self::access(this), |py, tx| {
+                let result = body.call1(py, (class.call1(py, (Handle(tx),))?,))?;
+                if !result.is_none(py) {
+                    check.call1(py, (&body, &result))?;
+                }
+                Ok(result)
+            })
         }
 
         fn _compare_and_swap(
@@ -364,7 +380,7 @@ fn compare_and_swap(
     let codec = access.codec();
     let key = codec.key(key)?;
     let new = new.map(|new| codec.value(new)).transpose()?;
-    let keyspace = access.space.keyspace(py)?;
+    let swap = Arc::new((access.space.keyspace(py)?, key.to_vec(), new.map(Cow::into_owned)));
 
     loop {
         let old = get(py, access, &key, true)?;
@@ -372,9 +388,17 @@ fn compare_and_swap(
             (Some(old), Some(expected)) => codec.decode_value(py, old)?.eq(expected)?,
             (old, expected) => old.is_none() && expected.is_none(),
         };
-        let swap = || keyspace.compare_and_swap(&key, old.as_deref(), new.as_deref());
-        if !is_expected || py.detach(swap)? {
-            return Ok(is_expected);
+        if !is_expected {
+            return Ok(false);
+        }
+
+        let shared = Arc::clone(&swap);
+        let write = move || {
+            let (keyspace, key, new) = &*shared;
+            keyspace.compare_and_swap(key, old.as_deref(), new.as_deref())
+        };
+        if access.store().write(py, write)? {
+            return Ok(true);
         }
     }
 }

@@ -10,9 +10,9 @@ use super::handle::Handle;
 use super::retries::Retries;
 use super::rows::{AsyncRows, Rows, Shape};
 use super::unit::Edit;
+use crate::arguments::Seconds;
 use crate::codec::{Range, into_owned};
 use crate::errors::Result;
-use crate::units::Seconds;
 use crate::waiting::Call;
 
 type Object<'a, 'py> = &'a Bound<'py, PyAny>;

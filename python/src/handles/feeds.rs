@@ -14,10 +14,10 @@ use strandline::{Change, ChangeFeed, Commit, Error};
 use strandline_disk::platform::fork;
 
 use super::handle::Handle;
+use crate::arguments::{Seconds, timestamp};
 use crate::codec::Codec;
 use crate::errors::{Failure, Result};
 use crate::store::{Shared, Space, Store};
-use crate::units::{Seconds, timestamp};
 use crate::waiting::{Call, wait_without_gil};
 
 fn limit(timeout: Option<Seconds>) -> Duration {

@@ -13,10 +13,10 @@ use super::access::{Access, Source};
 use super::blocks;
 use super::feeds::Feed;
 use super::unit::Writes;
+use crate::arguments::{Seconds, Unsigned, timestamp};
 use crate::codec::{Codec, Types, into_owned};
 use crate::errors::{Failure, Result};
 use crate::store::{Shared, Space, Store, compact};
-use crate::units::{Seconds, timestamp};
 use crate::waiting::wait;
 
 #[pyclass(frozen, subclass, generic, module = "strandline._native")]
@@ -38,6 +38,12 @@ impl Handle {
     /// Returns the bytes under which `key` is stored. They sort like the keys.
     fn encode_key<'py>(&self, key: &Bound<'py, PyAny>) -> Result<Bound<'py, PyBytes>> {
         Ok(PyBytes::new(key.py(), &self.0.codec().bound(key)?))
+    }
+
+    /// Reverses `encode_key`. Raises `ValueError` unless `stored` is a whole key, which the bound
+    /// of a range need not be.
+    fn decode_key<'py>(&self, py: Python<'py>, stored: &[u8]) -> Result<Bound<'py, PyAny>> {
+        self.0.codec().decode_key(py, stored)
     }
 
     #[staticmethod]
@@ -73,10 +79,13 @@ impl Handle {
         let codec = Codec::new(py, &name, &types)?;
         let names = types.names().map(String::from);
         let db = store.reader(py)?;
-        let found = store.call(py, move || {
+        let exists = || py.detach(|| matches!(db.raw_keyspace(&name), Ok(Some(_))));
+        let writes = creates && !store.origin.is_replica && !exists();
+        let open = move || {
             let names = names.each_ref().map(String::as_str);
             bindings::keyspace_of_types(&db, &name, names, expires, creates)
-        })?;
+        };
+        let found = if writes { store.write(py, open) } else { store.call(py, open) }?;
         found.map(|keyspace| Self::of(store, keyspace, codec)).transpose()
     }
 
@@ -91,7 +100,7 @@ impl Handle {
         self.0.check_writable(py)?;
         let db = self.0.store().db()?;
         let keyspace = other.0.space.keyspace(py)?;
-        self.0.store().call(py, move || db.drop_keyspace(&keyspace))
+        self.0.store().write(py, move || db.drop_keyspace(&keyspace))
     }
 
     fn _check_writable(&self, py: Python<'_>) -> Result<()> {
@@ -146,12 +155,20 @@ impl Handle {
         wait(py, self.0.transaction(py, syncs)?).map(Self)
     }
 
-    fn _enter(&self, py: Python<'_>) -> Result<()> {
-        blocks::enter(py, self.0.unit()?)
+    /// Serves as `__enter__` of batches and transactions.
+    fn _enter(this: Bound<'_, Self>) -> Result<Bound<'_, Self>> {
+        blocks::enter(this.py(), this.get().0.unit()?).map(|()| this)
     }
 
-    fn _exit(&self, py: Python<'_>, has_succeeded: bool) -> Result<()> {
-        blocks::leave(py, self.0.unit()?, has_succeeded)?.map_or(Ok(()), |ending| ending.commit(py))
+    /// Serves as their `__exit__`. Ctrl-C could end a Python method before it has left the block.
+    fn _exit(
+        &self,
+        kind: &Bound<'_, PyAny>,
+        _error: &Bound<'_, PyAny>,
+        _traceback: &Bound<'_, PyAny>,
+    ) -> Result<()> {
+        let ending = blocks::leave(kind.py(), self.0.unit()?, kind.is_none())?;
+        ending.map_or(Ok(()), |ending| ending.commit(kind.py()))
     }
 
     fn _now(&self) -> Result<f64> {
@@ -171,10 +188,10 @@ impl Handle {
     }
 
     /// Follows this keyspace, or else all of them as bytes.
-    fn _changes(&self, py: Python<'_>, after: u64, is_of_all: bool) -> Result<Feed> {
+    fn _changes(&self, py: Python<'_>, after: Unsigned<u64>, is_of_all: bool) -> Result<Feed> {
         let db = self.0.store().reader(py)?;
         let keyspace = self.0.space.keyspace(py)?;
-        let after = Position(after);
+        let after = Position(after.0);
         let open = move || if is_of_all { db.changes(after) } else { keyspace.changes(after) };
         Ok(Feed::new(self.0.store().call(py, open)?, &self.0.space))
     }

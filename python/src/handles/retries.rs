@@ -2,11 +2,12 @@
 //!
 //! `Db::transact` keeps a transaction from starving, but it blocks, and calls the function on its
 //! own thread. Most transactions have no conflict, so the first attempt is made without it, with
-//! the GIL and on futures. After a conflict there are two ways to use it:
+//! the GIL. After a conflict there are two ways to use it:
 //!
-//! - A thread with a local store calls it without the GIL, and takes that back for each attempt. If
-//!   the store syncs, it starts in this way, because the commit has to wait anyway.
-//! - An `asyncio` task must not block, and a thread with a replicated store must notice Ctrl-C.
+//! - A thread that [may block](crate::store::Shared::may_block) calls it without the GIL, and takes
+//!   that back for each attempt. If the store syncs, it starts in this way, because the commit has
+//!   to wait anyway.
+//! - An `asyncio` task must not block, and a thread whose commit may take long must notice Ctrl-C.
 //!   Another thread calls it for them, and lends them the transaction of each attempt.
 
 use std::sync::{Arc, Mutex, Weak};
@@ -14,15 +15,19 @@ use std::sync::{Arc, Mutex, Weak};
 use async_channel::{Receiver, Sender};
 use pyo3::exceptions::PyException;
 use pyo3::prelude::*;
-use strandline::{Db, Error, Position, Transaction};
+use strandline::{Db, Error, Position, Transaction, bindings};
 use strandline_disk::sync::lock;
 
 use super::access::Access;
 use super::blocks;
 use super::handle::Handle;
-use super::unit::{Loan, Unit, Writes, commits_by_future};
+use super::unit::{Loan, Unit, Writes};
 use crate::errors::{Failure, Result};
-use crate::waiting::{Call, wait};
+use crate::waiting::{Call, End, wait};
+
+/// How often an unsynced transaction runs with the GIL. The usual cause of its conflict is that
+/// Python has switched threads in its function, and the next switch is then milliseconds away.
+const UNSYNCED_ATTEMPTS: usize = 2;
 
 /// Calls `body` with a transaction and commits it. After a conflict, it calls `body` again.
 pub(super) fn transact<T: Send>(
@@ -34,10 +39,19 @@ pub(super) fn transact<T: Send>(
     if blocks::running_body().is_some() {
         return Err(Error::NestedTransaction.into());
     }
-    access.check_writable(py)?;
-
     let store = access.store();
-    if commits_by_future(store, store.origin.syncs, 0) {
+    let origin = &store.origin;
+    let may_block = || !origin.is_replica && store.may_block(py);
+    let is_unsynced = !origin.is_replica && !origin.syncs && !origin.is_simulated;
+    if !is_unsynced && may_block() {
+        return in_place(py, access, body);
+    }
+
+    for count in 0..if is_unsynced { UNSYNCED_ATTEMPTS } else { 1 } {
+        // Unsynced commits are not timed, but a retry has to know whether it is in a quick loop.
+        if count > 0 {
+            store.pace.note_write(py);
+        }
         let tx = wait(py, access.transaction(py, None)?)?;
         let (ending, output) = blocks::run_body(tx.unit()?, || body(py, tx.clone()));
         let output = output?;
@@ -46,7 +60,7 @@ pub(super) fn transact<T: Send>(
             committed => return committed.map(|()| output),
         }
     }
-    if store.origin.is_replica { borrowing(py, access, body) } else { in_place(py, access, body) }
+    if may_block() { in_place(py, access, body) } else { borrowing(py, access, body) }
 }
 
 /// Returns whether the program wants to stop. The library would discard that error after a
@@ -58,7 +72,9 @@ fn is_exit<T>(py: Python<'_>, output: &Result<T>) -> bool {
 /// Takes the transaction out of the closure of `Db::transact`, because a Python object cannot
 /// borrow it. The one that takes its place refuses all calls, since it is nested.
 fn take(db: &Db, tx: &mut Transaction) -> Transaction {
-    std::mem::replace(tx, db.transaction())
+    let taken = std::mem::replace(tx, db.transaction());
+    bindings::end_closure_rules();
+    taken
 }
 
 #[allow(unsafe_code)]
@@ -67,6 +83,7 @@ fn in_place<T: Send>(
     access: &Access,
     body: impl Fn(Python<'_>, Access) -> Result<T> + Sync,
 ) -> Result<T> {
+    access.check_writable(py)?;
     let db = access.store().db()?;
 
     // PyO3 refuses the GIL to all threads once the interpreter exits, but destructors still run.
@@ -83,6 +100,9 @@ fn in_place<T: Send>(
             let own = access.with_writes(Writes::Transaction(Box::new(take(&db, tx))), true);
             last = Arc::downgrade(own.unit()?);
             let (ending, output) = blocks::run_body(own.unit()?, || body(py, own.clone()));
+            if ending.size > 0 {
+                access.store().pace.note_write(py);
+            }
             let Writes::Transaction(returned) = ending.writes else { unreachable!("it was lent") };
             *tx = *returned;
 
@@ -123,9 +143,9 @@ fn borrowing<T>(
     let mut last = Err(Error::Conflict.into());
     loop {
         let next = wait(py, retries.next_attempt());
-        if next.is_err() && last.is_ok() {
+        if matches!(next, Err(Failure::Python(_))) && last.is_ok() {
             // After Ctrl-C, the other thread could still append the attempt after a later write.
-            py.detach(|| drop(retries.steps.recv_blocking()));
+            retries.end.clone().note_interrupted(access.store().origin.dir());
         }
         let Some(tx) = next? else { return last };
 
@@ -152,6 +172,7 @@ enum Step {
 pub(crate) struct Retries {
     access: Access,
     steps: Receiver<Step>,
+    end: End,
     last: Arc<Mutex<Weak<Unit>>>,
 }
 
@@ -185,13 +206,14 @@ impl Retries {
 
             // Only one loan is out at a time, and the end comes after it has returned.
             let (sender, steps) = async_channel::bounded(1);
+            let (running, end) = End::new();
             let thread = std::thread::Builder::new().name("strandline-retry".into());
             let run = move || {
                 lend(&db, &sender);
-                drop(permit);
+                drop((permit, running));
             };
             thread.spawn(run).map_err(PyErr::from)?;
-            Ok(Self { access, steps, last: Arc::default() })
+            Ok(Self { access, steps, end, last: Arc::default() })
         })
     }
 

@@ -5,11 +5,9 @@
 //! count as read in a transaction.
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 
-use futures_core::Stream;
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyTuple};
@@ -44,13 +42,6 @@ impl<'a, 'py> FromPyObject<'a, 'py> for Shape {
     }
 }
 
-type Sizes = Pin<Box<dyn Stream<Item = strandline::Result<(Vec<u8>, usize)>> + Send>>;
-
-enum Scan {
-    WithValues(Box<AsyncIter>),
-    WithoutValues(Sizes),
-}
-
 /// The parts of a pair that an iterator needs, before they are decoded.
 enum Row<'py> {
     Pair(Bound<'py, PyBytes>, Bound<'py, PyBytes>),
@@ -60,18 +51,18 @@ enum Row<'py> {
 
 #[pyclass(frozen, module = "strandline._native")]
 pub(crate) struct Rows {
-    scan: Mutex<Scan>,
+    pairs: Mutex<AsyncIter>,
     shape: Shape,
     space: Arc<Space>,
 }
 
 impl Rows {
     pub(super) fn new(pairs: AsyncIter, shape: Shape, space: &Arc<Space>) -> Self {
-        let scan = match shape {
-            Shape::Pairs | Shape::Values => Scan::WithValues(Box::new(pairs)),
-            Shape::Keys | Shape::Sizes => Scan::WithoutValues(Box::pin(pairs.sizes())),
+        let pairs = match shape {
+            Shape::Pairs | Shape::Values => pairs,
+            Shape::Keys | Shape::Sizes => pairs.without_values(),
         };
-        Self { scan: scan.into(), shape, space: Arc::clone(space) }
+        Self { pairs: pairs.into(), shape, space: Arc::clone(space) }
     }
 
     /// Creating `bytes` never starts the garbage collector, so no Python code runs under the lock.
@@ -82,20 +73,19 @@ impl Rows {
         context: &mut Context<'_>,
     ) -> Poll<Result<Option<Row<'py>>>> {
         let bytes = |bytes: &[u8]| PyBytes::new(py, bytes);
-        let row = match &mut *lock(&self.scan) {
-            Scan::WithValues(pairs) => {
-                let pair = ready!(pin!(pairs.next_ref()).poll(context)).transpose()?;
-                pair.map(|(key, value)| match self.shape {
+        let mut pairs = lock(&self.pairs);
+        let row = ready!(match self.shape {
+            Shape::Pairs | Shape::Values => pairs.poll_pair(context, |(key, value)| {
+                match self.shape {
                     Shape::Values => Row::Value(bytes(value)),
                     _ => Row::Pair(bytes(key), bytes(value)),
-                })
+                }
+            }),
+            Shape::Keys | Shape::Sizes => {
+                pairs.poll_size(context, |key, len| Row::Size(bytes(key), len))
             }
-            Scan::WithoutValues(sizes) => {
-                let size = ready!(sizes.as_mut().poll_next(context)).transpose()?;
-                size.map(|(key, len)| Row::Size(bytes(&key), len))
-            }
-        };
-        Poll::Ready(Ok(row))
+        });
+        Poll::Ready(Ok(row.transpose()?))
     }
 
     #[inline]

@@ -10,15 +10,19 @@ use pyo3::prelude::*;
 use strandline::{Batch, Ingestion, Keyspace, Position, Transaction};
 use strandline_disk::sync::lock;
 
+use super::blocks::Block;
+use crate::arguments::Seconds;
 use crate::codec::{Codec, Range};
 use crate::errors::{self, Failure, Result};
 use crate::store::Shared;
-use crate::units::Seconds;
-use crate::waiting::{in_thread, wait};
+use crate::waiting::{block_on, in_order, in_thread};
 
 /// The most bytes of keys and values that are committed with the GIL. Copying more takes longer
 /// than passing the GIL to another thread.
 const SMALL_SIZE_MAX: usize = 32 << 10;
+
+/// A larger commit can take long on any disk, and passing it to another thread costs little.
+const QUICK_SIZE_MAX: usize = 4 << 20;
 
 /// One write, with its key and value encoded.
 pub(super) enum Edit<'a> {
@@ -66,10 +70,15 @@ impl<'a> Edit<'a> {
     }
 }
 
-/// Returns whether a blocking commit should wait on its future. One that has to wait for the disk
-/// is faster on the caller's own thread. A replicated one can wait so long that Ctrl-C must work.
-pub(super) fn commits_by_future(store: &Shared, syncs: bool, size: usize) -> bool {
-    store.origin.is_replica || !syncs && size <= SMALL_SIZE_MAX && !store.origin.is_simulated
+/// Returns whether a blocking commit that begins now should wait on its future, which Ctrl-C can
+/// end. A small unsynced one is normally complete at its first poll, and so keeps the GIL. One that
+/// has to wait for the disk is faster on the caller's own thread.
+pub(super) fn commits_by_future(py: Python<'_>, store: &Shared, syncs: bool, size: usize) -> bool {
+    if store.origin.is_simulated {
+        return store.origin.is_replica;
+    }
+    let needs_no_disk = size == 0 || !syncs && size <= SMALL_SIZE_MAX;
+    store.origin.is_replica || needs_no_disk || size > QUICK_SIZE_MAX || !store.begin_write(py)
 }
 
 pub(super) enum Writes {
@@ -136,6 +145,8 @@ struct State {
     /// The number of blocks that have been entered and not left.
     depth: usize,
     is_in_body: bool,
+    /// Set while the outermost `with` block of a transaction is open.
+    block: Option<Arc<Block>>,
     has_failed: bool,
     position: Option<Position>,
 }
@@ -186,18 +197,19 @@ impl Unit {
 
     /// Returns whether entering a block would begin the outermost one of a transaction.
     pub(super) fn would_begin_covering(&self) -> bool {
-        self.is_transaction && !self.is_entered()
+        self.is_transaction && lock(&self.state).depth == 0
     }
 
-    pub(super) fn is_entered(&self) -> bool {
-        lock(&self.state).depth > 0
+    pub(super) fn block(&self) -> Option<Arc<Block>> {
+        lock(&self.state).block.clone()
     }
 
-    pub(super) fn enter(&self) {
+    /// Enters a `with` block. Only the outermost one of a transaction has a `block`.
+    pub(super) fn enter(&self, mut block: Option<Arc<Block>>) {
         let mut state = lock(&self.state);
         state.depth += 1;
-        if self.is_transaction && state.depth == 1 {
-            self.store.note_block(true);
+        if state.depth == 1 {
+            state.block = block.take();
         }
     }
 
@@ -209,13 +221,22 @@ impl Unit {
         }
         state.depth -= 1;
         state.has_failed |= !has_succeeded;
-        (state.depth == 0).then(|| self.end(&mut state)).transpose()
+        if state.depth > 0 {
+            return Ok(None);
+        }
+
+        // Dropping the block can run Python code.
+        let block = state.block.take();
+        let ending = self.end(&mut state);
+        drop((state, block));
+        ending.map(Some)
     }
 
     /// Enters the outermost block for the function of `transact`. No `with` statement can end it.
     pub(super) fn begin_body(&self) {
-        self.enter();
-        lock(&self.state).is_in_body = true;
+        let mut state = lock(&self.state);
+        state.depth += 1;
+        state.is_in_body = true;
     }
 
     /// A block that the function has left open, as in a generator, counts as one that has raised.
@@ -227,9 +248,6 @@ impl Unit {
     }
 
     fn end(self: &Arc<Self>, state: &mut State) -> Result<Ending> {
-        if self.is_transaction {
-            self.store.note_block(false);
-        }
         let writes = state.writes.take().ok_or_else(ended)?;
         Ok(Ending { unit: Arc::clone(self), writes, size: state.size, is_whole: !state.has_failed })
     }
@@ -247,9 +265,6 @@ impl Unit {
 impl Drop for Unit {
     fn drop(&mut self) {
         let state = lock(&self.state);
-        if self.is_transaction && state.depth > 0 {
-            self.store.note_block(false);
-        }
         let is_lost = state.size > 0 && state.writes.is_some() && !self.store.is_inherited();
         drop(state);
 
@@ -282,7 +297,7 @@ fn warn(py: Python<'_>, message: &CStr) {
 pub(super) struct Ending {
     unit: Arc<Unit>,
     pub writes: Writes,
-    size: usize,
+    pub size: usize,
     /// Whether none of its blocks has raised.
     is_whole: bool,
 }
@@ -313,15 +328,21 @@ impl Ending {
     }
 
     pub(super) fn commit(self, py: Python<'_>) -> Result<()> {
-        let is_direct = !commits_by_future(&self.unit.store, self.unit.syncs, self.size);
+        let store = &self.unit.store;
+        let is_direct = || !commits_by_future(py, store, self.unit.syncs, self.size);
         let position = match self.writes {
-            Writes::Batch(batch) if is_direct => py.detach(|| batch.commit())?,
-            Writes::Transaction(tx) if is_direct => py.detach(|| tx.commit())?,
-            Writes::Ingestion(ingestion) => in_thread(py, move || {
+            Writes::Batch(batch) if is_direct() => py.detach(|| batch.commit())?,
+            Writes::Batch(batch) => block_on(py, batch.commit_async())??,
+            Writes::Transaction(tx) if is_direct() => py.detach(|| tx.commit())?,
+            Writes::Transaction(tx) => block_on(py, tx.commit_async())??,
+            Writes::Lent(loan) => {
+                loan.commit();
+                return Ok(());
+            }
+            Writes::Ingestion(ingestion) => in_order(py, store.origin.dir(), move || {
                 let ingestion = lock(&ingestion).take().ok_or_else(ended)?;
                 Ok(ingestion.commit()?)
             })?,
-            _ => return wait(py, self.commit_async()),
         };
         self.unit.note_commit(position);
         Ok(())

@@ -12,9 +12,9 @@ use strandline::{Error, replicated};
 use strandline_disk::sync::lock;
 
 use super::Fields;
+use crate::arguments::{Seconds, Unsigned};
 use crate::errors::Result;
 use crate::store::{Shared, Store};
-use crate::units::Seconds;
 use crate::waiting::{in_thread, in_thread_or_cancel};
 
 /// Runs `work` on another thread, and cancels it after Ctrl-C.
@@ -49,7 +49,7 @@ fn describe<'py>(
         name = backup.name(),
         store = store,
         time = seconds(backup.time_ms()),
-        position = backup.index().0,
+        position = backup.position_at(backup.index()),
         table_bytes = backup.table_bytes(),
         archived_position = until.0,
         archived_time = seconds(until.1)
@@ -103,7 +103,7 @@ impl Backups {
         for (store, catalog) in &catalogs {
             for backup in &catalog.backups {
                 let (index, time_ms) = catalog.archived_until(backup);
-                all.push(describe(py, backup, *store, (index.0, time_ms))?);
+                all.push(describe(py, backup, *store, (backup.position_at(index), time_ms))?);
             }
         }
         Ok(all)
@@ -128,7 +128,7 @@ impl Backups {
     fn prune(
         &self,
         py: Python<'_>,
-        keep: usize,
+        keep: Unsigned<usize>,
         every: Seconds,
         is_dry_run: bool,
     ) -> Result<(Vec<String>, usize, usize)> {
@@ -136,8 +136,11 @@ impl Backups {
         cancellable(py, move |progress| {
             let mut sum = (Vec::new(), 0, 0);
             for archive in this.target()?.only_store()? {
-                let pruned =
-                    archive.prune(Retention { every: every.0, keep }, is_dry_run, progress)?;
+                let pruned = archive.prune(
+                    Retention { every: every.0, keep: keep.0 },
+                    is_dry_run,
+                    progress,
+                )?;
                 sum.0.extend(pruned.expired);
                 sum.1 += pruned.kept;
                 sum.2 += pruned.objects;
@@ -204,11 +207,17 @@ impl Archiver {
         let (store, backup) = self.call(py, |archiver, progress| {
             Ok((archiver.archive().group().0, archiver.backup(progress)?.backup))
         })?;
-        describe(py, &backup, store, (backup.index().0, backup.time_ms()))
+        describe(py, &backup, store, (backup.position_at(backup.index()), backup.time_ms()))
     }
 
     fn archive_log(&self, py: Python<'_>) -> Result<()> {
-        self.call(py, |archiver, _| archiver.archive_log())
+        self.call(py, |archiver, _| {
+            // A new archiver continues the log of an earlier one, as after a restart.
+            if archiver.times_ms().is_none() {
+                archiver.resume()?;
+            }
+            archiver.archive_log()
+        })
     }
 
     /// An interrupted call may still be running. It then holds the last reference.

@@ -7,9 +7,9 @@ use pyo3::prelude::*;
 use strandline::replicated::{self, ModeChange};
 
 use super::Fields;
+use crate::arguments::timestamp;
 use crate::errors::{Failure, Result};
 use crate::store::{Shared, Store, parse};
-use crate::units::timestamp;
 
 #[pyclass(frozen, module = "strandline._native")]
 pub(crate) struct Group(Arc<Shared>);

@@ -16,8 +16,8 @@ use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
+use crate::arguments::timestamp;
 use crate::errors::message;
-use crate::units::timestamp;
 
 /// The most events that wait for Python. Further ones are only counted.
 const QUEUED_MAX: usize = 4096;

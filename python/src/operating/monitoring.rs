@@ -8,9 +8,9 @@ use pyo3::prelude::*;
 use strandline::{Error, ProblemKind, Severity};
 
 use super::Fields;
+use crate::arguments::timestamp;
 use crate::errors::{Failure, Result, message};
 use crate::store::Store;
-use crate::units::timestamp;
 
 fn milliseconds(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
@@ -74,14 +74,17 @@ type Problem = (String, String, Option<u64>, String, String);
 
 /// Returns whether all is well, and the problems.
 #[pyfunction]
-pub(crate) fn health(store: &Store) -> Result<(bool, Vec<Problem>)> {
-    let health = match store.0.db() {
+pub(crate) fn health(py: Python<'_>, store: &Store) -> Result<(bool, Vec<Problem>)> {
+    let health = match store.0.reader(py) {
         Ok(db) => db.health(),
         // There is no handle of the library to ask.
         Err(Failure::Store(error)) => {
             let kind = ProblemKind::Stopped.to_string();
             let severity = Severity::Critical.to_string();
-            let remedy = "Open the store again.".into();
+            let remedy = match error {
+                Error::Forked => "Ask the process that has opened the store.".into(),
+                _ => "Open the store again.".into(),
+            };
             return Ok((false, vec![(kind, severity, None, message(error), remedy)]));
         }
         Err(other) => return Err(other),
@@ -96,7 +99,7 @@ pub(crate) fn health(store: &Store) -> Result<(bool, Vec<Problem>)> {
 
 #[pyfunction]
 pub(crate) fn metrics(py: Python<'_>, stores: Vec<(String, Py<Store>)>) -> Result<String> {
-    let open = stores.iter().map(|(name, store)| Ok((name.as_str(), store.get().0.db()?)));
+    let open = stores.iter().map(|(name, store)| Ok((name.as_str(), store.get().0.reader(py)?)));
     let open = open.collect::<Result<Vec<_>>>()?;
     let named: Vec<_> = open.iter().map(|(name, db)| (*name, &**db)).collect();
     Ok(py.detach(|| strandline::metrics(&named))?)

@@ -7,7 +7,7 @@ use pyo3::prelude::*;
 use strandline::Db;
 
 use crate::errors::Result;
-use crate::store::DEFAULT_STORE_ID;
+use crate::store::{DEFAULT_STORE_ID, blame_stale};
 use crate::waiting::in_thread;
 
 /// The keyspace, the inclusive start and the exclusive end.
@@ -24,7 +24,10 @@ pub(crate) fn salvage(
     let options =
         if is_stale { Db::options().stale_replica(DEFAULT_STORE_ID) } else { Db::options() };
     in_thread(py, move || {
-        let salvaged = strandline::salvage_with(&options, &source, &destination, |_| ())?;
+        let salvaged = match strandline::salvage_with(&options, &source, &destination, |_| ()) {
+            Err(error) if is_stale => return Err(blame_stale(&source, error)),
+            salvaged => salvaged?,
+        };
         let lost = salvaged.lost.into_iter().map(|range| (range.keyspace, range.start, range.end));
         let files = salvaged.damaged_files.into_iter().map(PathBuf::into_os_string);
         Ok((salvaged.keys, lost.collect(), files.collect()))

@@ -1,6 +1,7 @@
 //! Opens and closes a store, and has its calls that concern no single keyspace.
 
 mod options;
+mod pace;
 mod shared;
 
 use std::path::{Path, PathBuf};
@@ -15,7 +16,9 @@ pub(crate) use self::options::{DEFAULT_STORE_ID, Node, durability, parse};
 use self::shared::{Origin, remember};
 pub(crate) use self::shared::{Shared, Space};
 use crate::errors::{Failure, Result};
-use crate::waiting::{in_thread, in_thread_or_cancel};
+use crate::waiting::{
+    in_order, in_thread, in_thread_or_cancel, interruptibly, wait_for_interrupted,
+};
 
 /// The stores that were opened for writing, also by a parent process.
 static WRITERS: Mutex<Vec<Weak<Shared>>> = Mutex::new(Vec::new());
@@ -23,23 +26,35 @@ static WRITERS: Mutex<Vec<Weak<Shared>>> = Mutex::new(Vec::new());
 /// Returns the store that this process has open for writing in the directory `path`.
 fn writer_at(path: &Path) -> Option<Arc<Shared>> {
     let all: Vec<_> = lock(&WRITERS).iter().filter_map(Weak::upgrade).collect();
-    all.into_iter().find(|store| {
-        store.origin.path.as_deref() == Some(path) && store.is_open() && !store.is_inherited()
-    })
+    all.into_iter()
+        .find(|store| store.origin.dir() == Some(path) && store.is_open() && !store.is_inherited())
 }
 
 #[pyclass(frozen)]
 pub(crate) struct Store(pub Arc<Shared>);
 
+/// Explains an error of `stale=True`. To such a reader, a local store looks missing or corrupt.
+pub(crate) fn blame_stale(path: &Path, error: Error) -> Failure {
+    let may_be_local = matches!(error, Error::NotFound { .. } | Error::Corruption(_));
+    if !may_be_local || Db::options().read_only(true).open(path).is_err() {
+        return error.into();
+    }
+    let reason =
+        format!("the store in {} is not replicated; leave out `stale=True`", path.display());
+    Failure::Named("IncompatibleError", reason)
+}
+
 /// Opens the store `default` of a node, which waits for the other nodes at its first start.
 fn open_replica(
     py: Python<'_>,
-    path: &Path,
+    path: PathBuf,
     node: &Node,
     options: Options,
     origin: Origin,
 ) -> Result<Shared> {
-    let node = py.detach(|| replicated::Node::open(path, node.0.clone()))?;
+    let dir = origin.path.clone();
+    let settings = node.0.clone();
+    let node = in_order(py, dir.as_deref(), move || Ok(replicated::Node::open(path, settings)?))?;
     let own = node.clone();
     let open = move || {
         let db = own.store("default", &options)?;
@@ -47,7 +62,8 @@ fn open_replica(
     };
 
     // Closing the node releases its directory and its port before the caller sees the error.
-    in_thread(py, open).inspect_err(|_| drop(py.detach(|| node.close())))
+    interruptibly(py, open)
+        .inspect_err(|_| drop(in_order(py, dir.as_deref(), || Ok(node.close()?))))
 }
 
 #[pymethods]
@@ -71,6 +87,9 @@ impl Store {
             is_simulated: strandline::testing::is_running(),
         };
         let is_writer = !origin.is_read_only && !origin.is_simulated;
+        if is_writer {
+            wait_for_interrupted(py, origin.dir())?;
+        }
         if is_writer && !path.as_os_str().is_empty() && writer_at(&real_path).is_some() {
             let reason = format!(
                 "{} is locked: this process has it open already; share that store, close it first, \
@@ -82,8 +101,18 @@ impl Store {
 
         let options = py.detach(|| settings.with_backups(&origin.options))?;
         let store = Arc::new(match node {
-            Some(node) => open_replica(py, &path, node.get(), options, origin)?,
-            None => py.detach(|| Shared::new(origin, options.open(path)?, None))?,
+            Some(node) => open_replica(py, path, node.get(), options, origin)?,
+            None => {
+                let open = move || match options.open(&path) {
+                    Err(error) if origin.is_stale => Err(blame_stale(&path, error)),
+                    db => Shared::new(origin, db?, None),
+                };
+                if is_writer {
+                    in_order(py, Some(&real_path), open)
+                } else {
+                    interruptibly(py, open)
+                }?
+            }
         });
         if is_writer {
             remember(&mut lock(&WRITERS), &store);
@@ -116,8 +145,7 @@ impl Store {
 
     /// Returns the real directory, unless the store exists only in this process.
     fn path(&self) -> Option<&std::ffi::OsStr> {
-        let path = self.0.origin.path.as_ref().filter(|_| !self.0.origin.is_simulated);
-        path.map(|path| path.as_os_str())
+        self.0.origin.dir().filter(|_| self.0.origin.is_on_disk()).map(Path::as_os_str)
     }
 
     fn is_read_only(&self) -> bool {
@@ -139,12 +167,12 @@ impl Store {
 
     fn rename_keyspace(&self, py: Python<'_>, old: String, new: String) -> Result<()> {
         let db = self.0.db()?;
-        self.0.call(py, move || db.rename_keyspace(&old, &new))
+        self.0.write(py, move || db.rename_keyspace(&old, &new))
     }
 
     fn swap_keyspaces(&self, py: Python<'_>, a: String, b: String) -> Result<()> {
         let db = self.0.db()?;
-        self.0.call(py, move || db.swap_keyspaces(&a, &b))
+        self.0.write(py, move || db.swap_keyspaces(&a, &b))
     }
 
     fn copy_keyspace(&self, py: Python<'_>, source: String, new: String) -> Result<()> {
@@ -168,12 +196,12 @@ impl Store {
 
     fn sync(&self, py: Python<'_>) -> Result<()> {
         let db = self.0.db()?;
-        self.0.call(py, move || db.sync())
+        self.0.write(py, move || db.sync())
     }
 
     fn reset_time(&self, py: Python<'_>) -> Result<()> {
         let db = self.0.db()?;
-        self.0.call(py, move || db.reset_time())
+        self.0.write(py, move || db.reset_time())
     }
 
     fn erase_deleted(&self, py: Python<'_>) -> Result<()> {

@@ -9,8 +9,8 @@ use strandline::backup::{Key, Retention, Target};
 use strandline::replicated::{Mode, NodeOptions, Secret, Tls};
 use strandline::{CachePriority, Compression, Db, Durability, MemoryBudget, Options};
 
+use crate::arguments::{Seconds, keywords};
 use crate::errors::{Failure, Result};
-use crate::units::Seconds;
 
 /// The id of the store `default` in a cluster.
 pub(crate) const DEFAULT_STORE_ID: u64 = 1;
@@ -18,23 +18,23 @@ pub(crate) const DEFAULT_STORE_ID: u64 = 1;
 /// The name of a keyspace, its compression, its cache priority and the length of its prefixes.
 type Tuning = (String, Option<String>, Option<String>, Option<usize>);
 
-/// The arguments of `open`. `None` stands for the library's default.
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-pub(crate) struct Settings {
-    pub sync: bool,
-    pub read_only: bool,
-    pub create: bool,
-    pub stale: bool,
-    memory_budget: Option<usize>,
-    memtable_size: Option<usize>,
-    compaction_rate: Option<u64>,
-    scrub_rate: Option<u64>,
-    sync_interval: Option<Seconds>,
-    retain_commits: u64,
-    keyspaces: Vec<Tuning>,
-    /// The target, its key, the interval and the number of intervals to keep.
-    backups: Option<(String, Option<PyBackedBytes>, Seconds, usize)>,
+keywords! {
+    /// The arguments of `open`. `None` stands for the library's default.
+    struct Settings {
+        pub sync: bool,
+        pub read_only: bool,
+        pub create: bool,
+        pub stale: bool,
+        memory_budget: Option<usize>,
+        memtable_size: Option<usize>,
+        compaction_rate: Option<u64>,
+        scrub_rate: Option<u64>,
+        sync_interval: Option<Seconds>,
+        retain_commits: u64,
+        keyspaces: Vec<Tuning>,
+        /// The target, its key, the interval and the number of intervals to keep.
+        backups: Option<(String, Option<PyBackedBytes>, Seconds, usize)>,
+    }
 }
 
 /// Calls a method of a builder if its argument is present.
@@ -94,27 +94,27 @@ fn tune(options: Options, (name, compression, priority, prefix_len): &Tuning) ->
     Ok(set(options, |options, len| options.prefix_filter(name, len), *prefix_len))
 }
 
-/// The keyword arguments of `Node`. `None` stands for the library's default.
-#[derive(FromPyObject)]
-#[pyo3(from_item_all)]
-pub(crate) struct NodeSettings {
-    cluster_name: String,
-    secret_file: Option<PathBuf>,
-    secret: Option<PyBackedBytes>,
-    tls: Option<(PathBuf, PathBuf, PathBuf)>,
-    tls_stage: String,
-    init: bool,
-    witness: bool,
-    listen: Option<String>,
-    request_timeout: Seconds,
-    join_timeout: Option<Seconds>,
-    election_timeout: Option<Seconds>,
-    lease_reads: Option<u32>,
-    retention_bytes: Option<u64>,
-    snapshot_bytes_per_second: Option<u64>,
-    route: Option<String>,
-    commit: Option<String>,
-    min_in_sync: Option<u8>,
+keywords! {
+    /// The keyword arguments of `Node`. `None` stands for the library's default.
+    struct NodeSettings {
+        cluster_name: String,
+        secret_file: Option<PathBuf>,
+        secret: Option<PyBackedBytes>,
+        tls: Option<(PathBuf, PathBuf, PathBuf)>,
+        tls_stage: String,
+        init: bool,
+        witness: bool,
+        listen: Option<String>,
+        request_timeout: Seconds,
+        join_timeout: Option<Seconds>,
+        election_timeout: Option<Seconds>,
+        lease_reads: Option<u32>,
+        retention_bytes: Option<u64>,
+        snapshot_bytes_per_second: Option<u64>,
+        route: Option<String>,
+        commit: Option<String>,
+        min_in_sync: Option<u8>,
+    }
 }
 
 impl NodeSettings {

@@ -8,19 +8,22 @@
 //! first read opens the directory again, read-only. If the parent is the writer, each read first
 //! catches up, so that the handle still shows every acknowledged write.
 
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 
+use async_channel::Receiver;
 use async_lock::Semaphore;
 use pyo3::prelude::*;
 use strandline::{Db, Error, Keyspace, MemoryBudget, Options, bindings, replicated};
 use strandline_disk::platform::fork;
 use strandline_disk::sync::lock;
 
+use super::pace::Pace;
 use crate::codec::Codec;
 use crate::errors::{Failure, Result};
-use crate::waiting::in_thread;
+use crate::waiting::{
+    handles_signals, in_order, in_thread, interruptibly, wait, wait_for_interrupted,
+};
 
 /// The most transactions of a store that are retried on threads of their own at once.
 const RETRY_THREADS_MAX: usize = 32;
@@ -38,6 +41,16 @@ pub(crate) struct Origin {
     pub is_replica: bool,
     /// Whether the store is under a crash test.
     pub is_simulated: bool,
+}
+
+impl Origin {
+    pub(crate) fn dir(&self) -> Option<&Path> {
+        self.path.as_deref()
+    }
+
+    pub(super) fn is_on_disk(&self) -> bool {
+        self.path.is_some() && !self.is_simulated
+    }
 }
 
 /// A handle of the library, and the value of [`fork::count`] in the process that can use it.
@@ -94,15 +107,18 @@ pub(crate) struct Shared {
     forks: u64,
     /// Tells a child of `fork` whether the directory still holds this store.
     timeline: Option<u64>,
-    /// The blocks and functions of transactions that are running, on any thread.
-    pub open_blocks: AtomicUsize,
+    /// Each open `with` block of a transaction holds a clone. Without any, calls need not look.
+    pub open_blocks: Arc<()>,
+    pub pace: Pace,
+    /// Receives the outcome of a closing that Ctrl-C has interrupted.
+    closing: Mutex<Option<Receiver<Result<()>>>>,
     pub retry_threads: Arc<Semaphore>,
 }
 
 impl Shared {
     pub(super) fn new(origin: Origin, db: Db, node: Option<replicated::Node>) -> Result<Self> {
-        let is_on_disk = origin.path.is_some() && !origin.is_simulated;
-        let timeline = (is_on_disk && !origin.is_replica).then(|| db.timeline()).transpose()?;
+        let timeline =
+            (origin.is_on_disk() && !origin.is_replica).then(|| db.timeline()).transpose()?;
         Ok(Self {
             origin,
             db: Slot::new(db),
@@ -111,7 +127,9 @@ impl Shared {
             spaces: Mutex::default(),
             forks: fork::count(),
             timeline,
-            open_blocks: AtomicUsize::new(0),
+            open_blocks: Arc::default(),
+            pace: Pace::default(),
+            closing: Mutex::default(),
             retry_threads: Arc::new(Semaphore::new(RETRY_THREADS_MAX)),
         })
     }
@@ -190,7 +208,37 @@ impl Shared {
         py: Python<'_>,
         work: impl FnOnce() -> strandline::Result<T> + Send + 'static,
     ) -> Result<T> {
-        if self.origin.is_replica { in_thread(py, || Ok(work()?)) } else { Ok(py.detach(work)?) }
+        let work = || Ok(work()?);
+        if self.origin.is_replica { interruptibly(py, work) } else { py.detach(work) }
+    }
+
+    /// Returns whether a write may wait on the caller's thread, where Ctrl-C cannot end it. It may
+    /// if Ctrl-C does not reach that thread anyway, or if the write should be quick. See [`Pace`].
+    pub(crate) fn may_block(&self, py: Python<'_>) -> bool {
+        if !self.origin.is_on_disk() || !handles_signals(py) {
+            return true;
+        }
+        let is_throttled = || self.db().is_ok_and(|db| bindings::is_throttled(&db));
+        !self.origin.is_replica && self.pace.is_quick() && !is_throttled()
+    }
+
+    /// Like [`may_block`](Self::may_block), for a write that begins now.
+    pub(crate) fn begin_write(&self, py: Python<'_>) -> bool {
+        let may_block = self.may_block(py);
+        self.pace.note_write(py);
+        may_block
+    }
+
+    /// Runs a write that has no future.
+    pub(crate) fn write<T: Send + 'static>(
+        &self,
+        py: Python<'_>,
+        work: impl FnOnce() -> strandline::Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.check_own()?;
+        wait_for_interrupted(py, self.origin.dir())?;
+        let work = || Ok(work()?);
+        if self.begin_write(py) { py.detach(work) } else { in_order(py, self.origin.dir(), work) }
     }
 
     /// A child of `fork` closes only its own handles.
@@ -201,7 +249,7 @@ impl Shared {
             closed = closed.and(sibling.close(py));
         }
 
-        let Some(db) = self.db.take() else { return closed };
+        let Some(db) = self.db.take() else { return closed.and(self.finish_closing(py)) };
         let node = lock(&self.node).take();
         let owned_node = node.filter(|_| siblings.is_some());
         let spaces = std::mem::take(&mut *lock(&self.spaces));
@@ -212,18 +260,27 @@ impl Shared {
             drop(keyspaces);
             match owned_node.map_or_else(|| Db::clone(&db).close(), replicated::Node::close) {
                 Err(Error::Forked) => Ok(()),
-                closed => closed,
+                closed => Ok(closed?),
             }
         };
-        closed.and(self.call(py, close))
+        if !self.origin.is_on_disk() || self.is_inherited() {
+            return closed.and(py.detach(close));
+        }
+
+        let (report, outcome) = async_channel::bounded(1);
+        let ended = in_order(py, self.origin.dir(), move || {
+            drop(report.try_send(close()));
+            Ok(())
+        });
+        *lock(&self.closing) = Some(outcome);
+        closed.and(ended.and_then(|()| self.finish_closing(py)))
     }
 
-    pub(crate) fn note_block(&self, has_begun: bool) {
-        if has_begun {
-            self.open_blocks.fetch_add(1, Ordering::Relaxed);
-        } else {
-            self.open_blocks.fetch_sub(1, Ordering::Relaxed);
-        }
+    /// Waits for the outcome of closing, unless a call has returned it already.
+    fn finish_closing(&self, py: Python<'_>) -> Result<()> {
+        let outcome = lock(&self.closing).as_ref().filter(|_| !self.is_inherited()).cloned();
+        let Some(outcome) = outcome else { return Ok(()) };
+        wait(py, async { outcome.recv().await.unwrap_or(Ok(())) })
     }
 }
 

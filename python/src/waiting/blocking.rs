@@ -2,7 +2,6 @@
 //!
 //! A future is polled with the GIL, which is released only if it is pending. Python runs its signal
 //! handlers only when native code returns or asks it to, so the thread sleeps in short intervals.
-//! A long call that has no future runs on another thread, whose result is a future.
 
 use std::cell::Cell;
 use std::pin::{Pin, pin};
@@ -13,18 +12,14 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use pyo3::prelude::*;
-use strandline::Error;
 
 use crate::errors::Result;
 
 /// How often a waiting thread lets Python handle its signals.
-const SIGNAL_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const SIGNAL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a future that keeps working may hold the GIL. It is Python's own default.
 const SWITCH_INTERVAL: Duration = Duration::from_millis(5);
-
-/// For how many signal intervals an interrupted call waits for its cancelled work to end.
-const CANCEL_INTERVALS_MAX: usize = 40;
 
 struct Signal {
     thread: Thread,
@@ -74,17 +69,24 @@ impl Parker {
     }
 }
 
-/// Returns the result of `future`. If a signal handler raises an exception, the future is dropped.
-pub(crate) fn wait<T>(py: Python<'_>, future: impl Future<Output = Result<T>>) -> Result<T> {
+/// Returns the output of `future`. If a signal handler raises an exception, the future is dropped.
+#[inline]
+pub(crate) fn block_on<T>(py: Python<'_>, future: impl Future<Output = T>) -> PyResult<T> {
     let mut future = pin!(future);
     Parker::with(|parker| {
         loop {
             match future.as_mut().poll(&mut Context::from_waker(&parker.waker)) {
-                Poll::Ready(output) => return output,
+                Poll::Ready(output) => return Ok(output),
                 Poll::Pending => parker.pause(py, SIGNAL_INTERVAL)?,
             }
         }
     })
+}
+
+/// Like [`block_on`], for a future that can fail itself.
+#[inline]
+pub(crate) fn wait<T>(py: Python<'_>, future: impl Future<Output = Result<T>>) -> Result<T> {
+    block_on(py, future)?
 }
 
 /// Like [`wait`], for a future whose polls can block. Returns `None` after `timeout`.
@@ -106,43 +108,4 @@ pub(crate) fn wait_without_gil<T: Send>(
             }
         }
     })
-}
-
-/// Runs `work` on a new thread, which finishes it even if the call is interrupted.
-pub(crate) fn in_thread<T: Send + 'static>(
-    py: Python<'_>,
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    in_thread_or_cancel(py, work, || false)
-}
-
-/// Like [`in_thread`], but after an interruption it calls `cancel`, which returns whether the work
-/// will end soon. That is repeated for a while, because the work may not have begun yet.
-pub(crate) fn in_thread_or_cancel<T: Send + 'static>(
-    py: Python<'_>,
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-    cancel: impl Fn() -> bool + Sync,
-) -> Result<T> {
-    // The simulated disk of a crash test does not reach a new thread on every system.
-    if strandline::testing::is_running() {
-        return py.detach(work);
-    }
-
-    let (reply, outcome) = async_channel::bounded(1);
-    let thread = thread::Builder::new().name("strandline-call".into());
-    let thread = thread.spawn(move || drop(reply.try_send(work()))).map_err(PyErr::from)?;
-
-    let received = wait(py, async { Ok(outcome.recv().await) }).inspect_err(|_| {
-        py.detach(|| {
-            for _ in 0..CANCEL_INTERVALS_MAX {
-                if thread.is_finished() || !cancel() {
-                    break;
-                }
-                thread::sleep(SIGNAL_INTERVAL);
-            }
-        });
-    });
-
-    // Without a reply the thread has panicked, so the work may or may not have taken effect.
-    received?.unwrap_or_else(|_| Err(Error::Unknown.into()))
 }
