@@ -14,8 +14,8 @@
 //!
 //! The map lists a removed replica until the group's leader has confirmed that it is out of Raft's
 //! membership, so no quorum can still count on a directory that is deleted. A node that is leaving
-//! the cluster keeps its files. It compares them all the same, so that the operator can be told
-//! whether they may be discarded with the node.
+//! the cluster keeps its replicas of the groups that still exist. It compares them all the same, so
+//! that the operator can be told whether they may be discarded with the node.
 //!
 //! `Node::host_groups` starts the thread. A replica is *fenced* if the map no longer lists its
 //! replica id, even though the map may want another replica of the group on this node.
@@ -288,19 +288,26 @@ impl Host {
             // Open files would keep their space, and Windows could not delete them.
             node.forget_if_closed(id);
 
-            let comparison = if map.groups.contains_key(&id) {
-                self.compare(node, map, id)
+            let is_deleted = !map.groups.contains_key(&id);
+            let comparison = if is_deleted {
+                Ok(self.judge_deleted_group(node, map, id, has_missed_recovery))
             } else {
-                Ok(self.judge_deleted_group(node, map, id, is_staying, has_missed_recovery))
+                self.compare(node, map, id)
             };
+
+            // Only this process knows how a deleted group has ended, so even a leaving node must act
+            // on that now.
+            let is_released = is_staying || is_deleted;
             match comparison {
                 // The replica may have found a conflict itself while it was being closed.
                 Ok(_) if node.fenced().is_some() => {}
-                Ok(Comparison::Covered) if is_staying => has_succeeded &= delete(node, map, id),
-                Ok(Comparison::Covered) => unconfirmed -= 1,
-                Ok(Comparison::Unverifiable) if is_staying => {
-                    has_missed_recovery |= map.groups.contains_key(&id);
-                    unverifiable.push(id);
+                Ok(Comparison::Covered) => {
+                    has_succeeded &= !is_released || delete(node, map, id);
+                    unconfirmed -= 1;
+                }
+                Ok(Comparison::Unverifiable) => {
+                    has_missed_recovery |= !is_deleted;
+                    unverifiable.extend(is_released.then_some(id));
                 }
                 Ok(_) => {}
                 Err(error) => {
@@ -357,14 +364,12 @@ impl Host {
         node: &Node,
         map: &ClusterMap,
         id: GroupId,
-        is_staying: bool,
         has_missed_recovery: bool,
     ) -> Comparison {
         let known = self.recoveries.get(&id).copied().unwrap_or_default();
 
-        // A node that stays acts on a map at once, so a replica that an earlier process has left
-        // shows a crash in between. A node that leaves keeps all its replicas in any case.
-        let has_missed_end = !node.inner.network.control.has_seen_end_of(id).unwrap_or(!is_staying);
+        // A replica that an earlier process has left shows a crash before the node could act.
+        let has_missed_end = !node.inner.network.control.has_seen_end_of(id);
         if has_missed_end || has_missed_recovery || known != map.history() {
             Comparison::Unverifiable
         } else if self.comparisons.is_pending() {

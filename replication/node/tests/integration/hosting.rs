@@ -128,6 +128,41 @@ fn a_replica_whose_group_has_ended_just_before_a_crash_is_set_aside() {
     node.close().unwrap();
 }
 
+/// Regression: after a restart, a leaving node took such a replica for redundant.
+#[test]
+fn a_leaving_node_gives_up_the_replica_of_a_deleted_group_only_if_it_has_seen_the_end() {
+    for restarts in [false, true] {
+        let cluster = Cluster::new(2);
+        let mut nodes = cluster.open_nodes();
+        let open = |node: &Node| node.named_group("orders", cluster.options.clone(), Counter);
+        let groups: Vec<_> = nodes.iter().map(|node| open(node).unwrap()).collect();
+        groups[1].put("key", b"value").unwrap();
+        let id = groups[1].id();
+        for group in groups {
+            group.close().unwrap();
+        }
+
+        let mut leaving = nodes.pop().unwrap();
+        let drain = MapChange::Drain { node: leaving.id(), is_draining: true };
+        let end = DatabaseChange::Drop { name: "orders".into(), last_group: id.0 };
+        for change in [drain, MapChange::Database(end)] {
+            block_on(leaving.change_map(change)).unwrap();
+        }
+        if restarts {
+            leaving.close().unwrap();
+            leaving = cluster.open(2);
+        }
+
+        let dir = id.dir(leaving.dir());
+        leaving.host_groups(cluster.options.clone(), |_, _| hosted(Counter)).unwrap();
+        wait_until(|| !dir.exists());
+        assert_eq!(dir.with_extension("aside-1").exists(), restarts);
+        for node in [&leaving, &nodes[0]] {
+            node.close().unwrap();
+        }
+    }
+}
+
 /// Fails on every command: with a panic if the command says so, and otherwise with an error.
 fn fail(command: &[u8]) -> Result<(), StorageError> {
     assert_ne!(command, b"panic");

@@ -13,7 +13,7 @@
 //! A worker saves the map, so the heartbeats go on while the disk stalls. The thread ends when the
 //! node is stopped or *fenced*, which means that it has found a reason why it must not serve.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -114,7 +114,7 @@ pub(crate) struct Control {
     /// Why the node has stopped serving.
     fenced: OnceLock<String>,
     /// See [`has_seen_end_of`](Self::has_seen_end_of).
-    ended_groups: Mutex<BTreeMap<GroupId, bool>>,
+    ended_groups: Mutex<BTreeSet<GroupId>>,
     /// `None` once the node is fenced.
     map: watch::Sender<Option<Arc<ClusterMap>>>,
     liveness: watch::Sender<Arc<Liveness>>,
@@ -281,10 +281,9 @@ impl Control {
         self.map.borrow().clone()
     }
 
-    /// Whether this node has seen a deleted group hand over its slots, or lose its database. It is
-    /// `None` if the group was gone before this process started.
-    pub(crate) fn has_seen_end_of(&self, group: GroupId) -> Option<bool> {
-        lock(&self.ended_groups).get(&group).copied()
+    /// Whether this process has seen a deleted group hand over its slots, or lose its database.
+    pub(crate) fn has_seen_end_of(&self, group: GroupId) -> bool {
+        lock(&self.ended_groups).contains(&group)
     }
 
     pub(crate) fn watch_map(&self) -> watch::Receiver<Option<Arc<ClusterMap>>> {
@@ -515,7 +514,7 @@ impl ControlDriver {
             assert_eq!(published.cluster, map.cluster, "a node never changes its cluster");
             assert!(published.version <= map.version, "the cluster map must not go back");
             let deleted = published.groups.keys().filter(|id| !map.groups.contains_key(id));
-            let ended = deleted.map(|id| (*id, !was_dissolved_unseen(*id, &published, &map)));
+            let ended = deleted.filter(|id| !was_dissolved_unseen(**id, &published, &map));
             lock(&self.control.ended_groups).extend(ended);
 
             if published.formats.active < map.formats.active {
@@ -585,6 +584,30 @@ fn was_dissolved_unseen(group: GroupId, last: &ClusterMap, map: &ClusterMap) -> 
     let leaving: usize = moves.map(|intent| intent.slots.len()).sum();
     let was_in_use = database.slots.slots_of(group).len() > leaving;
 
-    // The name alone could be that of a new database.
-    was_in_use && last.groups_of(name).any(|(id, _)| map.groups.contains_key(&id))
+    // The name alone could be that of a new database. But only an unsharded database has a group
+    // that is never dissolved, so a sharded one may live on without any of its earlier groups.
+    let has_old_group = last.groups_of(name).any(|(id, _)| map.groups.contains_key(&id));
+    was_in_use && (has_old_group || database.is_sharded && map.databases.contains_key(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: the database was taken for dropped, and the returning node deleted its replicas.
+    #[test]
+    fn a_sharded_database_may_outlive_all_groups_that_a_node_knew() {
+        for (is_sharded, has_name, expected) in
+            [(true, true, true), (true, false, false), (false, true, false)]
+        {
+            let mut last = ClusterMap::founding(&NodeList::parse_peers(1, "1=a:1").unwrap());
+            for database in last.databases.values_mut() {
+                database.is_sharded = is_sharded;
+            }
+            let mut map = last.clone();
+            map.groups.clear();
+            map.databases.retain(|_, _| has_name);
+            assert_eq!(was_dissolved_unseen(GroupId::FIRST, &last, &map), expected);
+        }
+    }
 }
