@@ -587,11 +587,11 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
 
         let first = engine.log().first().0;
         if after.0 + 1 < first {
-            let last = Index(first - 1);
+            let start = || (after, start_fetch(&self.store, Index(after.0), Index(first - 1)));
             let entries = match on_fetch {
-                OnFetch::Block => fetch_blocking(&self.store, Index(after.0), last)?,
+                // The requests have their own timeouts.
+                OnFetch::Block => block_on(Duration::MAX, start().1).ok_or(Error::Closed)??,
                 OnFetch::Return => {
-                    let start = || (after, start_fetch(&self.store, Index(after.0), last));
                     let mut fetch = earlier.unwrap_or_else(start);
                     let polled = fetch.1.as_mut().poll(&mut Context::from_waker(Waker::noop()));
                     let Poll::Ready(entries) = polled else {
@@ -830,28 +830,10 @@ pub(crate) fn skip_empty_entries(store: &Arc<Store>, bookmark: &Bookmark, last: 
 
 /// Fetches some of the entries after `after`, up to `last`, which precede this node's log.
 #[cfg_attr(not(feature = "replicated"), allow(unused_variables))]
-fn fetch_blocking(store: &Store, after: Index, last: Index) -> Result<Vec<Vec<u8>>> {
-    #[cfg(feature = "replicated")]
-    if let Some(replica) = store.replica() {
-        return Ok(replica.fetch_retained(after, last)?.unwrap_or_default());
-    }
-    Ok(Vec::new())
-}
-
-/// Like [`fetch_blocking`], but returns a future.
-#[cfg_attr(not(feature = "replicated"), allow(unused_variables))]
 fn start_fetch(store: &Store, after: Index, last: Index) -> Fetch {
     #[cfg(feature = "replicated")]
-    if let Some(host) = store.replica().and_then(|replica| replica.host().real()) {
-        let engine = host.group().engine();
-        let retained = engine.retained_entries();
-        if retained > 0 && after.0 >= engine.applied().0.saturating_sub(retained) {
-            // The state says which of the entries had an effect, so it must include them.
-            let last = last.min(engine.applied());
-            let node = host.node().clone();
-            let group = host.group().id();
-            return Box::pin(async move { Ok(node.fetch_old_entries(group, after, last).await?) });
-        }
+    if let Some(fetch) = store.replica().and_then(|replica| replica.fetch_retained(after, last)) {
+        return Box::pin(fetch);
     }
     Box::pin(std::future::ready(Ok(Vec::new())))
 }

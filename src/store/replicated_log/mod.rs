@@ -220,20 +220,23 @@ impl ReplicatedLog {
         }
     }
 
-    /// Fetches some of the entries after `after`, up to `last`, which precede this replica's log.
-    /// Returns `None` unless `retain_commits` covers them and another replica has the first.
-    pub(crate) fn fetch_retained(&self, after: Index, last: Index) -> Result<Option<Vec<Vec<u8>>>> {
+    /// Returns a future that fetches some of the entries after `after`, up to `last`, which precede
+    /// this replica's log. It yields none if no other replica has the first. There is no future
+    /// unless `retain_commits` covers them.
+    pub(crate) fn fetch_retained(
+        &self,
+        after: Index,
+        last: Index,
+    ) -> Option<impl Future<Output = Result<Vec<Vec<u8>>>> + Send + use<>> {
         let engine = self.host().engine();
         let is_retained = after.0 >= engine.applied().0.saturating_sub(engine.retained_entries());
-        let host = self.host().real().filter(|_| is_retained && engine.retained_entries() > 0);
-        let Some(host) = host else { return Ok(None) };
+        let host = self.host().real().filter(|_| is_retained && engine.retained_entries() > 0)?;
 
         // The state says which of the entries had an effect, so it must include them.
         let last = last.min(engine.applied());
-        // The requests have their own timeouts.
-        let fetched = host.node().fetch_old_entries(host.group().id(), after, last);
-        let entries = block_on(Duration::MAX, fetched).ok_or(Error::Closed)??;
-        Ok((!entries.is_empty()).then_some(entries))
+        let node = host.node().clone();
+        let group = host.group().id();
+        Some(async move { Ok(node.fetch_old_entries(group, after, last).await?) })
     }
 
     /// Returns the request in an applied entry, or `None` if the entry had no effect. `position` is
