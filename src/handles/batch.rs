@@ -200,8 +200,8 @@ impl Batch {
         keyspace: &Keyspace<K, V>,
         edit: &Edit<'_>,
     ) -> Result<bool> {
-        if matches!(edit, Edit::Put(..)) {
-            keyspace.record_types()?;
+        if let (Edit::Put(..), Some(types)) = (edit, keyspace.unrecorded()) {
+            types.record(&self.store, keyspace.id_in(&self.store)?, keyspace.name())?;
         }
         self.fields.check(&self.store, snapshot, keyspace, edit)
     }

@@ -78,12 +78,10 @@ impl<K, V> Keyspace<K, V> {
         Self { unrecorded: unrecorded.map(Arc::new), ..self }
     }
 
-    /// Records the handle's types, if a full disk kept its opening from doing so.
+    /// Returns the handle's types, if a full disk kept its opening from recording them.
     #[inline]
-    pub(super) fn record_types(&self) -> Result<()> {
-        self.unrecorded
-            .as_ref()
-            .map_or(Ok(()), |types| types.record(&self.store, self.id, &self.layout))
+    pub(super) fn unrecorded(&self) -> Option<&Unrecorded> {
+        self.unrecorded.as_deref()
     }
 
     /// Makes the handle fail once another keyspace takes its name.

@@ -3,7 +3,8 @@
 //!
 //! The schema is changed in a transaction, so of two programs with incompatible keys that open a
 //! new keyspace at the same time, only one succeeds. A handle puts nothing before that commit, so
-//! the schema precedes every pair of the handle in the log.
+//! the schema precedes every pair of the handle in the log. If a full disk refuses the commit, the
+//! handle's first put makes it. A command cannot, and has the schema among its own writes instead.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,22 +31,54 @@ const ATTEMPTS_MAX: usize = 1000;
 
 /// The types of a handle that was opened on a full disk, and so could not record them.
 pub(crate) struct Unrecorded {
-    record: fn(&Arc<Store>, KeyspaceId, &Layout) -> Result<()>,
+    schema: Schema,
     is_recorded: AtomicBool,
 }
 
 impl Unrecorded {
+    fn new(store: &Store, schema: Schema) -> Self {
+        store.losses().note_unrecorded();
+        Self { schema, is_recorded: AtomicBool::new(false) }
+    }
+
     /// Records the types, unless that has succeeded before. A put calls this first.
     #[cold]
-    pub(super) fn record(&self, store: &Arc<Store>, id: KeyspaceId, layout: &Layout) -> Result<()> {
-        // A command cannot commit anything else, and must do the same on every replica.
+    pub(super) fn record(&self, store: &Arc<Store>, id: KeyspaceId, name: &str) -> Result<()> {
         let is_in_command =
             || Ok::<_, Error>(store.writer()?.machine().check_outside_command().is_err());
         if !self.is_recorded.load(Ordering::Acquire) && !is_in_command()? {
-            (self.record)(store, id, layout)?;
+            reserve_internal_keyspace(store)?;
+            update(store, id, |row| self.added_to(row, name))?;
             self.is_recorded.store(true, Ordering::Release);
         }
         Ok(())
+    }
+
+    /// Like [`record`](Self::record), but writes to the transaction of a command. That may still be
+    /// discarded, so the types count as recorded only once the store has them.
+    #[cold]
+    pub(super) fn record_in(&self, tx: &mut Transaction, id: KeyspaceId, name: &str) -> Result<()> {
+        let store = Arc::clone(tx.store());
+        if self.is_recorded.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        if self.added_to(read_row(&store, id)?.as_deref(), name)?.is_none() {
+            self.is_recorded.store(true, Ordering::Release);
+            return Ok(());
+        }
+
+        let rows = internal_keyspace(&store)?.ok_or_else(|| {
+            Error::Unavailable(format!(
+                "keyspace {name:?} was opened on a full disk; open it again"
+            ))
+        })?;
+        let key = Schema::row_key(id);
+        let schema = self.added_to(tx.get(&rows, key)?.as_deref(), name)?;
+        schema.map_or(Ok(()), |schema| tx.put(&rows, key, schema.encode()))
+    }
+
+    fn added_to(&self, row: Option<&[u8]>, name: &str) -> Result<Option<Schema>> {
+        merged(row, &self.schema, |difference| misread(name, &difference))
     }
 }
 
@@ -64,26 +97,29 @@ pub(crate) fn adopt<K: KeyType, V: ValueType>(
     }
 
     let layout = layout.with_guard(guard);
-    match record::<K>(store, id, &layout) {
-        // A program must be able to open a keyspace on a full disk, to delete from it.
-        Err(Error::DiskFull(_)) => {
-            Ok((layout, Some(Unrecorded { record: record::<K>, is_recorded: false.into() })))
-        }
-        recorded => recorded.map(|()| (layout, None)),
-    }
+    let unrecorded = record::<K>(store, id, &layout)?;
+    Ok((layout, unrecorded))
 }
 
-fn record<K: KeyType>(store: &Arc<Store>, id: KeyspaceId, layout: &Layout) -> Result<()> {
+fn record<K: KeyType>(
+    store: &Arc<Store>,
+    id: KeyspaceId,
+    layout: &Layout,
+) -> Result<Option<Unrecorded>> {
     let key = K::key_shape().unwrap_or_default();
     let extend = |row: Option<&[u8]>| extended::<K>(store, id, layout, &key, row);
-    let mut recorded = Ok(());
+    let mut recorded = Ok(None);
     if let Some(schema) = extend(read_row(store, id)?.as_deref())?
         && !store.is_read_only()
     {
         // If there is still no row, the pairs need not be sampled again.
         let change =
             |row: Option<&[u8]>| if row.is_some() { extend(row) } else { Ok(Some(schema.clone())) };
-        recorded = reserve_internal_keyspace(store).and_then(|()| update(store, id, change));
+        recorded = match reserve_internal_keyspace(store).and_then(|()| update(store, id, change)) {
+            // A program must be able to open a keyspace on a full disk, to delete from it.
+            Err(Error::DiskFull(_)) => Ok(Some(Unrecorded::new(store, schema))),
+            outcome => outcome.map(|()| None),
+        };
     }
 
     if layout.guard().is_some() {
@@ -115,14 +151,7 @@ fn extended<K: KeyType>(
     let mut new = old.clone().unwrap_or_default();
     new.fields.extend(layout.guard().into_iter().flat_map(|guard| guard.fields().iter().cloned()));
 
-    let misread = |difference: String| Error::WrongType {
-        keyspace: layout.name().into(),
-        reason: format!(
-            "its keys would be misread, because {difference}; open it with the earlier key type, \
-             or convert it: copy its pairs from that type to a new keyspace, and call \
-             `Db::swap_keyspaces`"
-        ),
-    };
+    let misread = |difference: String| misread(layout.name(), &difference);
 
     // The pairs may be older than the schema. A type that cannot decode all their keys is not
     // recorded, because that could lock out the program that has written them.
@@ -132,6 +161,17 @@ fn extended<K: KeyType>(
         new.key.merge(key, "key").map_err(misread)?;
     }
     Ok((old.as_ref() != Some(&new)).then_some(new))
+}
+
+fn misread(keyspace: &str, difference: &str) -> Error {
+    Error::WrongType {
+        keyspace: keyspace.into(),
+        reason: format!(
+            "its keys would be misread, because {difference}; open it with the earlier key type, \
+             or convert it: copy its pairs from that type to a new keyspace, and call \
+             `Db::swap_keyspaces`"
+        ),
+    }
 }
 
 /// Adds the unknown fields of some stored values to `schema`. Returns whether all their keys
@@ -207,13 +247,21 @@ pub(crate) fn copy(store: &Arc<Store>, from: KeyspaceId, to: KeyspaceId) -> Resu
 /// Adds the `encoded` schema to that of the keyspace `id`, unless their keys have other shapes.
 pub(crate) fn merge(store: &Arc<Store>, id: KeyspaceId, name: &str, encoded: &[u8]) -> Result<()> {
     let added = Schema::decode(encoded)?;
-    update(store, id, |row| {
-        let mut schema = row.map(Schema::decode).transpose()?.unwrap_or_default();
-        schema.fields.extend(added.fields.iter().cloned());
-        let misread = |reason| Error::WrongType { keyspace: name.into(), reason };
-        schema.key.merge(&added.key, "key").map_err(misread)?;
-        Ok(Some(schema))
-    })
+    let misread = |reason| Error::WrongType { keyspace: name.into(), reason };
+    update(store, id, |row| merged(row, &added, misread))
+}
+
+/// Returns the schema in `row` with what `added` adds to it, unless that is nothing.
+fn merged(
+    row: Option<&[u8]>,
+    added: &Schema,
+    misread: impl FnOnce(String) -> Error,
+) -> Result<Option<Schema>> {
+    let old = row.map(Schema::decode).transpose()?;
+    let mut new = old.clone().unwrap_or_default();
+    new.fields.extend(added.fields.iter().cloned());
+    new.key.merge(&added.key, "key").map_err(misread)?;
+    Ok((old.as_ref() != Some(&new)).then_some(new))
 }
 
 /// Deletes the schema of a keyspace that was dropped.
@@ -229,7 +277,7 @@ pub(crate) fn delete(store: &Arc<Store>, id: KeyspaceId) -> Result<()> {
 /// Returns the risk to the keyspace `id`, by its schema on this node.
 pub(super) fn risk(store: &Store, id: KeyspaceId, guard: &Guard) -> Result<Risk> {
     let is_local = store.writer()?.log().is_local();
-    guard.risk(is_local.then(|| store.losses().openings()), || read_row(store, id))
+    guard.risk(store.losses().openings().filter(|_| is_local), || read_row(store, id))
 }
 
 pub(crate) fn read_row(store: &Store, id: KeyspaceId) -> Result<Option<Value>> {
@@ -242,4 +290,38 @@ fn internal_keyspace(store: &Arc<Store>) -> Result<Option<Keyspace>> {
     let id = store.engine()?.keyspace(INTERNAL_KEYSPACE);
     let layout = Arc::new(Layout::decode(INTERNAL_KEYSPACE));
     Ok(id.map(|id| Keyspace::new(Arc::clone(store), id, layout)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::open_replicated;
+    use crate::{Change, Machine};
+
+    #[test]
+    fn a_replicated_command_records_the_types_in_its_own_commit() {
+        struct Marker(Keyspace);
+
+        impl Machine for Marker {
+            type Command = ();
+            type Reply = ();
+            type Error = Error;
+
+            fn apply(&self, tx: &mut Transaction, (): ()) -> Result<()> {
+                tx.put(&self.0, "mark", "")
+            }
+        }
+
+        let dir = tempfile::tempdir().unwrap();
+        let db = open_replicated(dir.path());
+        let schema = Schema { fields: [".added".to_owned()].into(), ..Schema::default() };
+        let unrecorded = Unrecorded::new(db.store(), schema.clone());
+        let marks = db.keyspace("marks").unwrap().with_unrecorded(Some(unrecorded));
+        let mut feed = db.changes(db.position()).unwrap();
+
+        db.register(Marker(marks.clone())).unwrap().execute(&()).unwrap();
+        let commit = feed.next_timeout(std::time::Duration::from_secs(60)).unwrap().unwrap();
+        assert!(matches!(commit.changes[..], [Change::Put { .. }]), "{commit:?}");
+        assert_eq!(db.definition(&marks).unwrap().schema, Some(schema.encode()));
+    }
 }

@@ -529,8 +529,12 @@ impl Transaction {
         // The replicas do not check the handles of a command. No swap can come between its state
         // and its writes.
         if self.term.is_some() {
-            keyspace.id_in(self.store())?;
+            let id = keyspace.id_in(self.store())?;
             keyspace.check_binding(Some(&open.snapshot.view))?;
+            if let (Edit::Put(..), Some(types)) = (&edit, keyspace.unrecorded()) {
+                let recorded = types.record_in(self, id, keyspace.name());
+                recorded.inspect_err(|error| self.note_error(error))?;
+            }
         }
 
         let snapshot = self.open.as_ref().ok().map(|open| &open.snapshot);

@@ -136,6 +136,7 @@ impl Guard {
 #[derive(Default)]
 pub(crate) struct Losses {
     openings: AtomicU64,
+    has_unrecorded: AtomicBool,
     has_any: AtomicBool,
     sources: Mutex<BTreeMap<(TypeId, KeyspaceId), Source>>,
 }
@@ -154,8 +155,15 @@ impl Losses {
         self.openings.fetch_add(1, Ordering::Release);
     }
 
-    pub(crate) fn openings(&self) -> u64 {
-        self.openings.load(Ordering::Acquire)
+    /// Notes that a handle will extend a schema only with some later write.
+    pub(crate) fn note_unrecorded(&self) {
+        self.has_unrecorded.store(true, Ordering::Release);
+    }
+
+    /// Returns the number of openings, unless a schema can also change without one.
+    pub(crate) fn openings(&self) -> Option<u64> {
+        let openings = self.openings.load(Ordering::Acquire);
+        (!self.has_unrecorded.load(Ordering::Acquire)).then_some(openings)
     }
 
     /// Decodes a value of the keyspace `id`, and remembers if that loses a field.

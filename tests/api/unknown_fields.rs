@@ -52,21 +52,44 @@ fn is_refused<T>(outcome: Result<T, Error>) -> bool {
 
 #[test]
 fn a_field_that_was_first_seen_on_a_full_disk_is_recorded_by_the_next_put() {
-    let disk = SimulatedDisk::new(1);
-    let db = TestDisk::new(disk.clone()).open("/db").unwrap();
-    let accounts: Accounts = db.typed_keyspace("accounts").unwrap();
-    accounts.put(2, CHANGED).unwrap();
+    /// Its command says whether it fails after the put.
+    struct Opener(Keyspace<u8, Account>);
 
-    disk.set_capacity(Some(disk.used()));
-    disk.advance_clock(std::time::Duration::from_secs(10));
-    assert!(matches!(db.put("key", ""), Err(Error::DiskFull(_))));
-    let upgraded = db.typed_keyspace::<u8, Account>("accounts").unwrap();
-    upgraded.delete(2).unwrap();
+    impl Machine for Opener {
+        type Command = bool;
+        type Reply = ();
+        type Error = Error;
 
-    disk.set_capacity(None);
-    disk.advance_clock(std::time::Duration::from_secs(10));
-    upgraded.put(1, STORED).unwrap();
-    assert!(is_refused(accounts.put(1, CHANGED)));
+        fn apply(&self, tx: &mut Transaction, fails: bool) -> Result<(), Error> {
+            tx.put(&self.0, 1, STORED)?;
+            if fails { Err(Error::Conflict) } else { Ok(()) }
+        }
+    }
+
+    for is_command in [false, true] {
+        let disk = SimulatedDisk::new(1);
+        let db = TestDisk::new(disk.clone()).open("/db").unwrap();
+        let accounts: Accounts = db.typed_keyspace("accounts").unwrap();
+        accounts.put(2, CHANGED).unwrap();
+
+        disk.set_capacity(Some(disk.used()));
+        disk.advance_clock(std::time::Duration::from_secs(10));
+        assert!(matches!(db.put("key", ""), Err(Error::DiskFull(_))));
+        let upgraded = db.typed_keyspace::<u8, Account>("accounts").unwrap();
+        upgraded.delete(2).unwrap();
+
+        disk.set_capacity(None);
+        disk.advance_clock(std::time::Duration::from_secs(10));
+        accounts.put(3, CHANGED).unwrap();
+        if is_command {
+            let opener = db.register(Opener(upgraded)).unwrap();
+            opener.execute(&true).unwrap_err();
+            opener.execute(&false).unwrap();
+        } else {
+            upgraded.put(1, STORED).unwrap();
+        }
+        assert!(is_refused(accounts.put(1, CHANGED)));
+    }
 }
 
 #[test]
