@@ -4,8 +4,8 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::Db;
 use crate::replicated::NodeOptions;
+use crate::{Db, Options};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -20,11 +20,15 @@ pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
 /// Opens the only node of a cluster, with a small memtable. It has no peers, so it announces a
 /// dummy address and listens on any free port.
 pub(crate) fn open_replicated(dir: &Path) -> Db {
+    open_replicated_with(dir, &Db::options())
+}
+
+pub(crate) fn open_replicated_with(dir: &Path, options: &Options) -> Db {
     let open = || {
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let node = NodeOptions::new("127.0.0.1:1", "127.0.0.1:1").listen(port.to_string());
         let node = node.init(true).request_timeout(PATIENCE);
-        Db::options().memtable_size(64 << 10).replicated(node).open(dir)
+        options.clone().memtable_size(64 << 10).replicated(node).open(dir)
     };
 
     // Another process may take the port first.

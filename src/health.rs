@@ -82,7 +82,8 @@ pub enum ProblemKind {
     /// The last attempt of the scheduled backups has failed.
     BackupFailing,
     /// The scheduled backups have no backup yet, the next one is overdue by half an interval and a
-    /// minute, or commits have waited 45 seconds to be archived.
+    /// minute, or commits have waited 45 seconds to be archived. The node that uploads also reports
+    /// a target that has not answered for 3 seconds, plus one for each MiB that is being written.
     BackupLate,
 }
 

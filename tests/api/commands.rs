@@ -12,9 +12,12 @@ use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once, zip};
 use serde::{Deserialize, Serialize};
-use strandline::{CommandError, Db, Error, Keyspace, Machine, MachineHandle, Transaction};
+use strandline::{
+    CommandError, Db, Error, Keyspace, Machine, MachineHandle, ProblemKind, Severity, Transaction,
+};
 
 use crate::cluster::Cluster;
+use crate::monitoring::await_problem;
 use crate::{PATIENCE, wait_for};
 
 /// Each command first adds 1 to the count.
@@ -425,6 +428,7 @@ fn the_recipe_for_upgrades_works_whichever_version_leads() {
     let old = old::register(&nodes[1]);
     assert_eq!(old.execute(&add).unwrap(), 5);
     assert!(impairment(1).contains("no machine"));
+    await_problem(&nodes[2], ProblemKind::NodeImpaired, Some((Severity::Warning, Some(1))));
 
     // Each version runs the other's commands on the other's values.
     let new = new::register(&nodes[2]);
@@ -445,6 +449,10 @@ fn the_recipe_for_upgrades_works_whichever_version_leads() {
     lead(&nodes, 1);
     assert_eq!(old.execute(&add).unwrap(), 37);
     wait_for(|| impairment(2).contains("`doublings`").then_some(()));
+
+    drop(old);
+    let _upgraded = [&nodes[0], &nodes[1]].map(new::register);
+    await_problem(&nodes[2], ProblemKind::NodeImpaired, None);
 }
 
 #[test]

@@ -8,11 +8,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use strandline::replicated::Node;
-use strandline::{Db, Durability, Error};
+use strandline::{Db, Durability, Error, ProblemKind, Severity};
 use strandline_replication::cluster::joining::PeerPositions;
 use strandline_replication::group::NodeId;
 
 use crate::cluster::{Cluster, store, unused_address, voters};
+use crate::monitoring::await_problem;
 use crate::{copy_dir, keys, wait_for};
 
 /// Whether the node in `dir` has been told that the log of `peer` has reached `index`.
@@ -198,6 +199,9 @@ fn a_node_keeps_the_writes_that_a_rolled_back_majority_has_lost() {
     assert!(matches!(error, Error::Diverged(_)), "{error:?}");
     let report = wait_for(|| third.group().unwrap().status().unwrap().diverged.pop());
     assert!(report.0 == 1 && report.1.contains("differ from entry"), "{report:?}");
+    for (db, node) in [(&first, None), (&third, Some(1))] {
+        await_problem(db, ProblemKind::Diverged, Some((Severity::Critical, node)));
+    }
     wait_for(|| cluster.dir(1).join("FENCED").exists().then_some(()));
     for db in [first, second, third] {
         let _ = db.close();
@@ -214,6 +218,7 @@ fn a_node_keeps_the_writes_that_a_rolled_back_majority_has_lost() {
     node.recover(&[2, 3]).unwrap();
     db.put("new", "").unwrap();
     assert_eq!(keys(db.iter()), "common new old");
+    await_problem(&db, ProblemKind::Diverged, None);
 }
 
 /// Regression: the node said that it was removed, and that its directory should be deleted.

@@ -18,6 +18,11 @@ pub(crate) fn find(db: &Db, kind: ProblemKind) -> Option<(Severity, Option<u64>)
     Some((found.severity, found.node))
 }
 
+/// Waits until [`find`] returns `expected`.
+pub(crate) fn await_problem(db: &Db, kind: ProblemKind, expected: Option<(Severity, Option<u64>)>) {
+    wait_for(|| (find(db, kind) == expected).then_some(()));
+}
+
 fn open_simulated(disk: &Arc<SimulatedDisk>) -> Db {
     TestDisk::new(Arc::clone(disk)).open("/db").unwrap()
 }
@@ -80,14 +85,57 @@ fn a_node_that_is_down_is_named_until_it_returns_and_a_lost_majority_is_reported
 
     third.close().unwrap();
     wait_for(|| (down() == [3]).then_some(()));
-    let expected = Some((Severity::Warning, Some(3)));
-    wait_for(|| (find(&second, ProblemKind::NodeDown) == expected).then_some(()));
+    await_problem(&second, ProblemKind::NodeDown, Some((Severity::Warning, Some(3))));
     let third = cluster.open(3);
     wait_until_well();
 
     drop((second, third));
     wait_for(|| (down() == [2, 3]).then_some(()));
     wait_for(|| find(&first, ProblemKind::NoLeader));
+}
+
+#[test]
+#[cfg(unix)] // Windows has no table of mounts.
+fn a_store_on_a_mount_that_drops_syncs_gets_a_notice() {
+    let Some(memory) =
+        tempfile::tempdir_in("/dev/shm").ok().filter(|_| !strandline_disk::is_portable())
+    else {
+        return eprintln!("skipped: a store in memory, which needs /dev/shm on Linux");
+    };
+    let cluster = Cluster::new(1);
+    for options in [Db::options(), Db::options().replicated(cluster.options(1))] {
+        let dir = tempfile::tempdir_in(&memory).unwrap();
+        let db = options.open(&dir).unwrap();
+        assert_eq!(find(&db, ProblemKind::DiskNotDurable), Some((Severity::Notice, None)));
+    }
+
+    let elsewhere = open_simulated(&SimulatedDisk::new(1));
+    assert_eq!(find(&elsewhere, ProblemKind::DiskNotDurable), None);
+}
+
+#[test]
+#[cfg(feature = "tls")]
+fn a_certificate_that_runs_out_is_reported_until_its_file_is_replaced() {
+    const VALID_DAYS: u64 = 730;
+    let dir = tempfile::tempdir().unwrap();
+    let issue = |days_left: u64| {
+        let now_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
+        let issued_s = now_s - (VALID_DAYS - days_left) * 86_400;
+        strandline_node::transport::tls::make_certificates(dir.path(), "node", &[], issued_s)
+    };
+    issue(13).unwrap();
+    let [certificate, key, authority] =
+        ["node.pem", "node.key", "authority.pem"].map(|name| dir.path().join(name));
+    let tls = strandline::replicated::Tls::load(&certificate, &key, &authority).unwrap();
+    let cluster = Cluster::new(1);
+    let db = cluster.open_with(1, cluster.options(1).tls(tls)).unwrap();
+
+    let severity = || find(&db, ProblemKind::CertificateExpiring).map(|found| found.0);
+    assert_eq!(severity(), Some(Severity::Warning));
+    for (days_left, expected) in [(0, Some(Severity::Critical)), (15, None)] {
+        issue(days_left).unwrap();
+        wait_for(|| (severity() == expected).then_some(()));
+    }
 }
 
 #[test]

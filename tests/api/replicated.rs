@@ -8,10 +8,11 @@ use std::time::Duration;
 use futures_lite::future::{block_on, poll_once};
 use strandline::backup::{Point, Progress, Target};
 use strandline::replicated::{self, Node, NodeOptions};
-use strandline::{Change, Db, Error, Position, Result, Value};
+use strandline::{Change, Db, Error, Position, ProblemKind, Result, Severity, Value};
 
 use crate::changes::drain;
 use crate::cluster::{Cluster, Relay, slow_link, store, unused_address, voters};
+use crate::monitoring::{await_problem, find};
 use crate::{PATIENCE, keys, wait_for};
 
 fn number(value: Option<Value>) -> u64 {
@@ -341,12 +342,19 @@ fn a_node_that_needs_a_snapshot_converges_while_writes_continue() {
     let failure = || third.group().unwrap().status().unwrap().snapshot_failure;
     let reason = wait_for(failure);
     assert!(reason.contains("state.incoming") && reason.contains("check this node"), "{reason}");
+    await_problem(&third, ProblemKind::NodeBehind, Some((Severity::Critical, None)));
+    let seen_by_leader =
+        || [&first, &second].iter().find_map(|db| find(db, ProblemKind::NodeBehind));
+    assert_eq!(wait_for(seen_by_leader), (Severity::Warning, Some(3)));
 
     std::fs::remove_file(staging).unwrap();
     wait_for(|| {
         write();
         (third.position() > missed && failure().is_none()).then_some(())
     });
+    for db in [&first, &second, &third] {
+        await_problem(db, ProblemKind::NodeBehind, None);
+    }
 
     for db in [&first, &second, &third] {
         let found = db.iter().map(Result::unwrap).map(|(key, value)| (key, value.to_vec()));

@@ -55,6 +55,8 @@ pub use progress::Progress;
 pub use prune::Pruned;
 pub use restore::{Point, RESTORED_FILE, Restore, Restored};
 pub use retention::Retention;
+#[doc(hidden)]
+pub use target::Watch;
 pub use target::{Key, Target};
 pub use verify::Verified;
 

@@ -17,7 +17,9 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use strandline_backup::schedule::{Age, STALLED_AFTER, STOP_TIMEOUT, Status, is_overdue};
-use strandline_backup::{Archiver, Embedded, Error, GapMonitor, Progress, Retention, Target};
+use strandline_backup::{
+    Archiver, Embedded, Error, GapMonitor, Progress, Retention, Target, Watch,
+};
 use strandline_disk::Disk;
 use strandline_disk::pool::{Job, JobClass};
 use strandline_disk::sync::lock;
@@ -52,6 +54,8 @@ pub(crate) struct Backups {
 /// The state that the worker shares with its observers. It has no handle of the store or the node.
 struct Shared {
     plan: Plan,
+    /// Sees the worker's requests to the target.
+    watch: Watch,
     started: Instant,
     /// Cancels the running backup.
     progress: Progress,
@@ -106,9 +110,15 @@ impl Plan {
 
 impl Shared {
     fn new(plan: Plan, state: State) -> Arc<Self> {
-        let state = Mutex::new(state);
-        let progress = Progress::default();
-        Arc::new(Self { plan, started: Instant::now(), progress, state, stopped: Condvar::new() })
+        let watch = Watch::default();
+        Arc::new(Self {
+            plan: Plan { target: watch.wrap(&plan.target), ..plan },
+            watch,
+            started: Instant::now(),
+            progress: Progress::default(),
+            state: Mutex::new(state),
+            stopped: Condvar::new(),
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -192,7 +202,10 @@ impl Backups {
         let waited = state.waiting_since.map(|since| since.elapsed()).unwrap_or_default();
         let gap = state.gaps.as_ref().and_then(|gaps| gaps.gap(writer.engine()));
 
-        let (severity, description) = if waited > STALLED_AFTER {
+        let (severity, description) = if let Some(silence) = self.shared.watch.overdue() {
+            let url = self.shared.plan.target.url();
+            (Severity::Warning, format!("{url} has not answered for {} s", silence.as_secs()))
+        } else if waited > STALLED_AFTER {
             (Severity::Warning, format!("the log has not been archived for {} s", waited.as_secs()))
         } else if let Some(last) = gap {
             (Severity::Warning, format!("the commits after {last} need a new backup"))

@@ -17,6 +17,8 @@
 pub(crate) mod cluster;
 pub(crate) mod commits;
 mod examiner;
+#[cfg(test)]
+mod problem_tests;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};

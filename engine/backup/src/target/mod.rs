@@ -9,6 +9,7 @@ mod encryption;
 #[cfg(feature = "s3")]
 mod s3;
 mod time_limit;
+mod watch;
 
 use std::fmt::Debug;
 use std::path::{Path, is_separator};
@@ -20,6 +21,7 @@ use strandline_engine::Value;
 use crate::{Error, Result, format};
 
 pub use encryption::Key;
+pub use watch::Watch;
 
 /// No object is larger: a log segment ends after 16 MiB, and its last entry has at most 140 MiB.
 const OBJECT_LEN_MAX: u64 = 192 << 20;
