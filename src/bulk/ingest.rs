@@ -293,9 +293,9 @@ impl Ingestion {
     ///   times if its keys do not ascend in each keyspace.
     /// - A replica that is down cannot be asked for that space. It builds the tables when it
     ///   reaches the commit, and its own reads and writes wait meanwhile.
-    /// - If the disk fills up during the commit, a local store stops, and completes the ingestion
-    ///   when it is opened with enough space. A replica retries by itself. Until it has the space,
-    ///   it gives up leadership and its own requests fail.
+    /// - If the disk fills up during the commit, the store completes the ingestion by itself once it
+    ///   has the space. Until then, a local store takes no writes, and a replica gives up
+    ///   leadership and fails its own requests.
     /// - In a replicated store, the commit reads the deleted ranges, and is validated like a
     ///   [transaction](crate::Transaction#limitations) that has scanned them. To replace a large
     ///   keyspace of a busy store, ingest into a new one and [swap](Db::swap_keyspaces) the two.
@@ -569,6 +569,60 @@ mod tests {
             assert_eq!(tables().contains(table), is_used);
             assert_eq!(db.keyspace("rows").unwrap().contains_key("key").unwrap(), is_used);
         }
+    }
+
+    /// Regression: an error while the entry was applied stopped the store until it was reopened.
+    #[test]
+    fn a_store_resumes_after_a_fault_at_any_operation_of_a_commit() {
+        let faults: [fn(&SimulatedDisk, u64); 3] = [
+            |disk, at| disk.fail_writes_from(at, u64::MAX),
+            |disk, at| disk.fail_writes_from(at, 2),
+            |disk, at| disk.fill_at(at),
+        ];
+        for is_staged in [false, true] {
+            for inject in faults {
+                let last = (0..1000).find(|after| !commit_and_resume(is_staged, inject, *after));
+                assert!(last > Some(5), "{last:?}");
+            }
+        }
+    }
+
+    /// Returns whether the commit has reached the fault.
+    fn commit_and_resume(is_staged: bool, inject: fn(&SimulatedDisk, u64), after: u64) -> bool {
+        let disk = SimulatedDisk::new(after);
+        let options = Db::options().memtable_size(8 << 10);
+        let open = || TestDisk::new(disk.clone()).open_with("/db", &options).unwrap();
+        let keys = |db: &Db| Vec::from_iter(db.iter().keys().map(Result::unwrap)).concat();
+        let db = open();
+        db.put("a", "").unwrap();
+
+        let target = crate::backup::Target::on_disk(SimulatedDisk::new(1), "/backups".as_ref());
+        let archiver = is_staged.then(|| db.archiver(&target).unwrap());
+        let mut ingestion = db.ingest();
+        ingestion.delete_range(&db, ..).unwrap();
+        ingestion.put(&db, "b", [7; 2000]).unwrap();
+        assert_eq!(matches!(ingestion.sink, Ok(Some(Sink::Staged { .. }))), is_staged);
+
+        let at = disk.operations() + after;
+        inject(&disk, at);
+        let outcome = ingestion.commit();
+        let is_reached = disk.operations() > at;
+
+        // The first attempt comes too early.
+        let resume = || db.store().writer().unwrap().resume();
+        let _ = resume();
+        disk.clear_faults();
+        disk.set_capacity(None);
+        disk.advance_clock(Duration::from_secs(10));
+        resume().unwrap_or_else(|error| panic!("after {after} operations: {error}"));
+        db.put("c", "").and_then(|()| db.compact_range(..)).unwrap();
+        let found = keys(&db);
+        assert!(found == b"bc" || found == b"ac" && outcome.is_err(), "after {after} operations");
+
+        disk.power_cut();
+        drop((archiver, db));
+        assert_eq!(keys(&open()), found, "after {after} operations");
+        is_reached
     }
 
     #[test]

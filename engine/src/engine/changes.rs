@@ -7,10 +7,12 @@
 //! those writes, as with RocksDB's `WriteBatchWithIndex`. The first read after a write therefore
 //! adds it to a sorted *overlay*, which is merged with the state before the entry.
 
-use std::cell::{Ref, RefCell};
+use std::cell::{OnceCell, Ref, RefCell};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use crate::tree::lsm::Tree;
+use crate::tree::view::View;
 use crate::types::batch::LARGE_BATCH_LEN;
 use crate::types::key::{FullRange, KEYSPACE_LEN, full_key};
 use crate::types::keyspace_entry;
@@ -24,6 +26,8 @@ use crate::{Batch, Direction, Index, KeyspaceId, Op, OpKind, Pair, Range, Read, 
 pub struct Changes<'a> {
     /// The state before the entry.
     base: &'a dyn Read,
+    /// The same state, if it is that of a store.
+    applied: Option<&'a AtApplied<'a>>,
     /// The entry's writes, in order.
     batch: &'a mut Batch,
     /// The encoded length of the operations that the batch held before this entry.
@@ -82,7 +86,17 @@ impl<'a> Changes<'a> {
     pub fn new(base: &'a dyn Read, batch: &'a mut Batch) -> Self {
         let start = batch.encoded().len();
         let overlay = RefCell::new(Overlay { indexed_len: start, ..Overlay::default() });
-        Self { base, batch, start, overlay, deferred: None }
+        Self { base, applied: None, batch, start, overlay, deferred: None }
+    }
+
+    pub(super) fn of_entry(base: &'a AtApplied<'a>, batch: &'a mut Batch) -> Self {
+        Self { applied: Some(base), ..Self::new(base, batch) }
+    }
+
+    /// Returns the store's state before the entry, or `None` if [`new`](Self::new) has created
+    /// this. A state machine may use only what is the same in the views of all replicas.
+    pub fn view_before(&self) -> Option<&'a View> {
+        self.applied.map(AtApplied::view)
     }
 
     /// Sets `key` to `value`.
@@ -292,6 +306,45 @@ impl Read for Changes<'_> {
         let writes = self.writes_in(keyspace, &range);
         // The closure ignores the report that the scan began with many deletions.
         Box::new(merge_pending(self.base_pairs(keyspace, range), writes, direction, |_| ()))
+    }
+}
+
+/// Reads the tree as of the last applied entry.
+pub(super) struct AtApplied<'a> {
+    tree: &'a Tree,
+    /// Created when it is first needed.
+    view: OnceCell<View>,
+}
+
+impl<'a> AtApplied<'a> {
+    pub(super) fn new(tree: &'a Tree) -> Self {
+        Self { tree, view: OnceCell::new() }
+    }
+
+    fn view(&self) -> &View {
+        self.view.get_or_init(|| self.tree.view())
+    }
+}
+
+impl Read for AtApplied<'_> {
+    fn find_keyspace(&self, name: &str) -> Option<KeyspaceId> {
+        self.tree.keyspace(name)
+    }
+
+    fn has_keyspace(&self, keyspace: KeyspaceId) -> bool {
+        self.tree.has_keyspace(keyspace)
+    }
+
+    fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
+        self.tree.get(keyspace, key)
+    }
+
+    fn range<'a>(
+        &'a self,
+        keyspace: KeyspaceId,
+        range: Range,
+    ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
+        self.view().range(keyspace, range)
     }
 }
 

@@ -25,28 +25,25 @@
 //! WAL that it is called from. During an overrun, the hook therefore holds early entries back and
 //! asks a background job for the sync.
 
-use std::cell::OnceCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use strandline_disk::canary;
+use strandline_disk::sync::lock;
 use strandline_wal::{Lsn, Reader, Records, Wal};
 
-use crate::engine::changes::{Changes, Deferred};
+use crate::engine::changes::{AtApplied, Changes, Deferred};
 use crate::engine::pipeline::{Pipeline, QueueItem, SPINS_MAX};
 use crate::memtable::Memtable;
 use crate::table::ReadMode;
 use crate::tree::lsm::Tree;
-use crate::tree::view::View;
 use crate::types::batch::LARGE_BATCH_LEN;
 use crate::types::fragment::{self, Join};
 use crate::types::keyspace_entry::{self, Decoded};
-use crate::types::read::{Pair, Range, Read};
 use crate::{
-    Batch, CheckpointInstall, Entry, EntryKind, Error, Index, IngestSource, KeyspaceId, Result,
-    StateMachine, Value,
+    Batch, CheckpointInstall, Entry, EntryKind, Error, Index, IngestSource, Result, StateMachine,
 };
 
 /// Within a large group commit, results are published after this many entries. The first writers
@@ -71,13 +68,14 @@ const INGESTION_PAUSE_FACTOR: u32 = 4;
 /// The limit of a standalone store, in which every durable entry is committed.
 pub(super) const NO_LIMIT: Index = Index(u64::MAX);
 
-/// An ingestion that waits for disk space. The state machine has executed its entry already.
+/// An ingestion that waits for disk space, or for a standalone store to be resumed. The state
+/// machine has executed its entry already.
 struct Postponed {
     index: Index,
     command: Vec<u8>,
     /// The other writes of the entry.
     writes: Batch,
-    /// The time of the next attempt, by the disk's clock.
+    /// The time of a replica's next attempt, by the disk's clock.
     due: Duration,
 }
 
@@ -93,6 +91,8 @@ pub(crate) struct Committer {
     /// Whether an error has stopped the store. Every write checks this, so it is kept outside the
     /// applier's lock.
     has_failed: AtomicBool,
+    /// A copy of that error, because resuming can hold the applier's lock while the disk hangs.
+    failure: Mutex<Option<Error>>,
 }
 
 /// The state of the apply loop. One thread at a time holds it.
@@ -162,6 +162,7 @@ impl Committer {
             applier: Mutex::new(applier),
             pipeline,
             has_failed: AtomicBool::new(false),
+            failure: Mutex::default(),
         })
     }
 
@@ -257,9 +258,16 @@ impl Committer {
     }
 
     fn fail(&self, applier: &mut Applier, error: Error) {
+        *lock(&self.failure) = Some(stopped_by(&error));
         self.has_failed.store(true, Ordering::Release);
         let error = applier.failed.insert(error);
         notify_failure(&mut *applier.machine, error);
+    }
+
+    fn clear_failure(&self, applier: &mut Applier) {
+        applier.failed = None;
+        self.has_failed.store(false, Ordering::Release);
+        *lock(&self.failure) = None;
     }
 
     /// Returns whether the store is running, or has stopped in a way that
@@ -269,21 +277,28 @@ impl Committer {
             return true;
         }
         let applier = self.lock();
-        applier.failed.is_none() || applier.has_failed_to_read()
+        applier.failed.is_none() || applier.is_resumable()
     }
 
-    /// Continues after an I/O error in reading the WAL, and applies the durable entries. `relieve`
-    /// is used as in [`apply_durable`](Committer::apply_durable).
+    /// Continues after an error of the disk in reading the WAL or in an ingestion, and applies the
+    /// durable entries. `relieve` is used as in [`apply_durable`](Committer::apply_durable).
     ///
     /// The store stays stopped until all of them are applied. Otherwise a writer whose entry is
     /// durable could take it for applied.
     pub(crate) fn resume(&self, wal: &Wal, relieve: &mut dyn FnMut()) -> Result<()> {
-        if !self.lock().has_failed_to_read() {
-            return self.check();
+        let mut applier = self.lock();
+        if !applier.is_resumable() {
+            return applier.check();
         }
+        // The reader would skip this entry if a background job has completed its flush meanwhile.
+        if let Err(error) = applier.repeat_postponed(&self.tree) {
+            self.fail(&mut applier, error);
+            return applier.check();
+        }
+        drop(applier);
 
-        // Every writer of a stopped store takes the applier's lock, and a failing disk can be very
-        // slow. So the entries are read without that lock.
+        // Other threads need the applier's lock too, and a failing disk can be very slow. So the
+        // entries are read without that lock.
         self.restart_reader(wal);
         let mut reader = wal.reader(Lsn(self.tree.applied().0 + 1));
         let mut unfinished = None;
@@ -292,7 +307,7 @@ impl Committer {
             let records = unfinished.map_or_else(|| reader.next_records(), |rest| Ok(Some(rest)));
 
             let mut applier = self.lock();
-            if !applier.has_failed_to_read() {
+            if !applier.is_resumable() {
                 return applier.check();
             }
             let applied = records.map_err(Error::from).and_then(|records| {
@@ -302,8 +317,7 @@ impl Committer {
             match applied {
                 Ok(true) => unfinished = applier.unfinished.take(),
                 Ok(false) => {
-                    applier.failed = None;
-                    self.has_failed.store(false, Ordering::Release);
+                    self.clear_failure(&mut applier);
                     return Ok(());
                 }
                 Err(error) => {
@@ -346,8 +360,7 @@ impl Committer {
         self.tree.discard_preparations();
         restored?;
         applier.is_mid_entry = false;
-        applier.failed = None;
-        self.has_failed.store(false, Ordering::Release);
+        self.clear_failure(&mut applier);
         applier.machine.published(install.index());
         Ok(())
     }
@@ -450,7 +463,9 @@ impl Committer {
 
     /// Returns the error that stopped the store, if any.
     pub(crate) fn check(&self) -> Result<()> {
-        if self.has_failed.load(Ordering::Acquire) || self.applier.is_poisoned() {
+        if self.has_failed.load(Ordering::Acquire) {
+            lock(&self.failure).as_ref().map_or(Ok(()), |error| Err(stopped_by(error)))
+        } else if self.applier.is_poisoned() {
             self.lock().check()
         } else {
             Ok(())
@@ -497,13 +512,25 @@ impl Committer {
 }
 
 impl Applier {
-    /// Whether an I/O error has stopped a standalone store between two entries, where it only reads
-    /// the WAL. An entry that fails midway cannot be repeated, because the state machine may have
-    /// changed.
-    fn has_failed_to_read(&self) -> bool {
+    /// Whether an error of the disk has stopped a standalone store between two entries, or in a
+    /// postponed ingestion. Any other entry that fails midway cannot be repeated, because the state
+    /// machine may have changed.
+    fn is_resumable(&self) -> bool {
         self.limit == NO_LIMIT
-            && !self.is_mid_entry
-            && matches!(self.failed, Some(Error::Wal(strandline_wal::Error::Io { .. })))
+            && (!self.is_mid_entry || self.postponed.is_some())
+            && self.failed.as_ref().is_some_and(may_pass)
+    }
+
+    /// Makes another attempt at the postponed ingestion, if there is one. The state machine has
+    /// executed its entry already, so only the ingestion is repeated.
+    fn repeat_postponed(&mut self, tree: &Tree) -> Result<()> {
+        let Some(Postponed { index, command, writes, .. }) = self.postponed.take() else {
+            return Ok(());
+        };
+        self.batch = writes;
+        self.change_keyspaces(tree, index, &command, None)?;
+        self.is_mid_entry = false;
+        Ok(())
     }
 
     /// Whether a replica may apply its next entry now.
@@ -635,14 +662,9 @@ impl Applier {
             return Err(Error::Stopped { reason });
         }
 
-        // The state machine has executed a postponed entry already, so only its ingestion is
-        // repeated.
-        if let Some(postponed) = self.postponed.take() {
+        if let Some(postponed) = &self.postponed {
             assert_eq!(postponed.index, index, "no entry passes a postponed one");
-            self.batch = postponed.writes;
-            self.change_keyspaces(tree, index, &postponed.command, None)?;
-            self.is_mid_entry = false;
-            return Ok(true);
+            return self.repeat_postponed(tree).map(|()| true);
         }
         let entry = Entry::decode(index, payload)?;
 
@@ -744,7 +766,7 @@ impl Applier {
             }
             _ => {
                 let base = AtApplied::new(tree);
-                let mut changes = Changes::new(&base, &mut self.batch);
+                let mut changes = Changes::of_entry(&base, &mut self.batch);
                 catch_panic(index, || self.machine.apply(entry, &mut changes))??;
 
                 match changes.into_deferred().filter(|_| self.keeps_state) {
@@ -806,7 +828,8 @@ impl Applier {
         }
     }
 
-    /// Makes one attempt at an ingestion. If it fails for lack of space, a replica postpones it.
+    /// Makes one attempt at an ingestion. A replica postpones it for lack of space, and is reopened
+    /// after any other error. A standalone store postpones it after any error that may pass.
     fn ingest(
         &mut self,
         tree: &Tree,
@@ -820,23 +843,24 @@ impl Applier {
         let is_replica = self.limit != NO_LIMIT;
         let began = tree.storage.disk.now();
 
-        match tree.ingest(index, source, &writes, self.machine.state()) {
-            Ok(()) => tree.is_ingestion_postponed.store(false, Ordering::Relaxed),
-            Err(error) if !is_replica || !error.is_full() => return Err(error),
-            Err(error) => {
-                // If another thread has completed the ingestion's flush meanwhile, nothing is
-                // postponed, and the entry has succeeded.
-                if tree.postpone_ingestion(index)? {
-                    let now = tree.storage.disk.now();
-                    let took = now.saturating_sub(began);
-                    let due = now + INGESTION_PAUSE + took * INGESTION_PAUSE_FACTOR;
-                    self.postponed =
-                        Some(Postponed { index, command: command.into(), writes, due });
-                    return Err(error);
-                }
-            }
+        let Err(error) = tree.ingest(index, source, &writes, self.machine.state()) else {
+            tree.is_ingestion_postponed.store(false, Ordering::Relaxed);
+            return Ok(());
+        };
+        let is_repeated = if is_replica { error.is_full() } else { may_pass(&error) };
+        if !is_repeated {
+            return Err(error);
         }
-        Ok(())
+        // If another thread has completed the ingestion's flush meanwhile, nothing is postponed, and
+        // the entry has succeeded.
+        if is_replica && !tree.postpone_ingestion(index)? {
+            return Ok(());
+        }
+
+        let now = tree.storage.disk.now();
+        let due = now + INGESTION_PAUSE + now.saturating_sub(began) * INGESTION_PAUSE_FACTOR;
+        self.postponed = Some(Postponed { index, command: command.into(), writes, due });
+        Err(error)
     }
 
     /// Returns whether a full memtable should stay active, because writers have already inserted
@@ -860,14 +884,7 @@ impl Applier {
     }
 
     fn check(&self) -> Result<()> {
-        match &self.failed {
-            Some(Error::Stopped { reason }) => Err(Error::Stopped { reason: reason.clone() }),
-            Some(Error::ApplyPanicked { index, message }) => {
-                Err(Error::ApplyPanicked { index: *index, message: message.clone() })
-            }
-            Some(error) => Err(Error::Stopped { reason: error.to_string() }),
-            None => Ok(()),
-        }
+        self.failed.as_ref().map_or(Ok(()), |error| Err(stopped_by(error)))
     }
 
     /// Like [`check`](Applier::check), but also notifies the state machine again, because entries
@@ -875,6 +892,23 @@ impl Applier {
     fn check_appended(&mut self) -> Result<()> {
         self.check().inspect_err(|error| notify_failure(&mut *self.machine, error))
     }
+}
+
+/// Returns the error that the callers of a store get once `cause` has stopped it.
+fn stopped_by(cause: &Error) -> Error {
+    match cause {
+        Error::Stopped { reason } => Error::Stopped { reason: reason.clone() },
+        Error::ApplyPanicked { index, message } => {
+            Error::ApplyPanicked { index: *index, message: message.clone() }
+        }
+        error => Error::Stopped { reason: error.to_string() },
+    }
+}
+
+/// Returns whether `error` ends once the disk works and has room.
+fn may_pass(error: &Error) -> bool {
+    error.is_full()
+        || matches!(error, Error::ReadOnly { .. } | Error::Wal(strandline_wal::Error::Io { .. }))
 }
 
 /// Runs a call into the state machine for the entry at `index`, and turns a panic into an error.
@@ -899,39 +933,4 @@ fn notify_failure(machine: &mut dyn StateMachine, error: &Error) {
 pub(crate) fn panicked() -> Error {
     let reason = "a thread panicked; reopen the store";
     Error::Stopped { reason: reason.into() }
-}
-
-/// Reads the tree as of the last applied entry.
-struct AtApplied<'a> {
-    tree: &'a Tree,
-    /// Created by the first range read.
-    view: OnceCell<View>,
-}
-
-impl<'a> AtApplied<'a> {
-    fn new(tree: &'a Tree) -> Self {
-        Self { tree, view: OnceCell::new() }
-    }
-}
-
-impl Read for AtApplied<'_> {
-    fn find_keyspace(&self, name: &str) -> Option<KeyspaceId> {
-        self.tree.keyspace(name)
-    }
-
-    fn has_keyspace(&self, keyspace: KeyspaceId) -> bool {
-        self.tree.has_keyspace(keyspace)
-    }
-
-    fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
-        self.tree.get(keyspace, key)
-    }
-
-    fn range<'a>(
-        &'a self,
-        keyspace: KeyspaceId,
-        range: Range,
-    ) -> Box<dyn Iterator<Item = Result<Pair>> + 'a> {
-        self.view.get_or_init(|| self.tree.view()).range(keyspace, range)
-    }
 }

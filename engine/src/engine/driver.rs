@@ -52,13 +52,13 @@ impl Engine {
     }
 
     /// Returns false if the store has stopped for good, because an entry is corrupt or has failed
-    /// while it was executed. Otherwise [`resume`](Engine::resume) succeeds once the disk works.
+    /// in the state machine. Otherwise [`resume`](Engine::resume) succeeds once the disk works.
     pub fn can_resume(&self) -> bool {
         self.inner.committer.can_resume()
     }
 
-    /// Continues after a [failed write](Engine::has_failed_write) or a failed read of the WAL, if
-    /// the disk works again.
+    /// Continues after a [failed write](Engine::has_failed_write), a failed read of the WAL or a
+    /// failed ingestion, if the disk works again.
     ///
     /// Unlike reopening, this discards nothing that is only in memory, and reads continue
     /// throughout. On return, every entry that was appended is durable, and a standalone store has
@@ -74,7 +74,8 @@ impl Engine {
         }
 
         let Inner { wal, tree, committer, background, .. } = &*self.inner;
-        // The WAL goes first, because it notices a directory that has been replaced.
+        // The WAL goes first, because it notices a directory that has been replaced. An ingestion
+        // that it applies can find the manifest still failed, and is then repeated below.
         self.stepped(wal.resume())?;
         tree.resume()?;
         committer.resume(wal, &mut || background.relieve())?;

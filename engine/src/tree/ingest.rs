@@ -20,7 +20,8 @@
 //!
 //! If the disk is full, a replica *postpones* the entry and tries again later. The flush of step 3
 //! does not run between the attempts. It would advance the applied index, which in a replica may
-//! move only while the replica applies entries.
+//! move only while the replica applies entries. A standalone store stops after any error of the
+//! disk, and tries again when it is resumed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -152,8 +153,8 @@ impl Tree {
     ///
     /// # Errors
     ///
-    /// If the disk fails or the data is corrupt. No later entry may then be applied, unless this
-    /// one is [postponed](Tree::postpone_ingestion) and a further call succeeds.
+    /// If the disk fails or the data is corrupt. No later entry may then be applied, unless a
+    /// further call succeeds. A replica must first [postpone](Tree::postpone_ingestion) the entry.
     pub(crate) fn ingest(
         &self,
         index: Index,
