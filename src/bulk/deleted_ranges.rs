@@ -5,8 +5,8 @@
 //! is a conflict.
 //!
 //! That validation may compare values, and so overlook a put of the value that a key already had.
-//! Such a put is harmless to a read, but a deletion would undo it. Just before each attempt, the
-//! ingestion therefore also looks for puts by their log index.
+//! Such a put is harmless to a read, but a deletion would undo it. The reads of an ingestion
+//! therefore *forbid puts*: wherever values are compared, their log indexes are checked too.
 //!
 //! The background purge writes there too, when it deletes expired keys. That must not fail the
 //! ingestion, or one that replaces a cache would never succeed. After a conflict in an expiring
@@ -64,21 +64,12 @@ impl DeletedRanges {
     ) -> Result<Position> {
         let set =
             ReadSet::new(self.ranges.iter().map(|range| (range.keyspace, range.rows.clone())));
-        let begun = self.snapshot.state().view.index();
 
         // Returns `None` after a conflict that the purge may have caused.
         let expires = self.ranges.iter().any(|range| range.layout.expires());
         let mut attempt = |snapshot: &OpenSnapshot| {
             let reads = snapshot.reads(set.clone(), Deadline::NEVER, OnConflict::Wait)?;
-            let view = store.view()?;
-            for (keyspace, rows) in set.ranges() {
-                if view.has_put_since(*keyspace, &rows.to_range(), begun)? {
-                    return Err(Error::Conflict);
-                }
-            }
-            drop(view);
-
-            match commit(reads) {
+            match commit(reads.map(forbidding_puts)) {
                 Err(Error::Conflict) if expires => Ok(None),
                 outcome => outcome.map(Some),
             }
@@ -99,6 +90,9 @@ impl DeletedRanges {
             let began = waiting::now();
 
             let later = OpenSnapshot::begin(store)?;
+            if set.has_put_since(self.snapshot.state().view.index(), &later.state().view)? {
+                return Err(Error::Conflict);
+            }
             let now_ms = store.now_ms();
             for range in &self.ranges {
                 if !range.has_same_keys(self.snapshot.state(), later.state(), now_ms)? {
@@ -113,6 +107,15 @@ impl DeletedRanges {
             time_limit = time_limit.max(2 * waiting::since(began));
         }
         Err(Error::Conflict)
+    }
+}
+
+fn forbidding_puts(reads: Reads) -> Reads {
+    Reads {
+        forbids_puts: true,
+        #[cfg(feature = "replicated")]
+        proof: crate::store::replicated_log::proof::forbid_puts(reads.proof),
+        ..reads
     }
 }
 
@@ -135,5 +138,44 @@ impl DeletedRange {
             }
         }
         Ok(found.next().transpose()?.is_none())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use strandline_engine as engine;
+
+    use super::*;
+    use crate::Db;
+    use crate::fixture::open_replicated;
+    use crate::store::write::{Action, Write};
+
+    /// Regression: the ingestion looked for such puts only before it began to commit.
+    #[test]
+    fn a_put_of_an_equal_value_that_races_with_the_commit_is_a_conflict() {
+        let dir = tempfile::tempdir().unwrap();
+        for db in [Db::temporary().unwrap(), open_replicated(dir.path())] {
+            let other = db.keyspace("other").unwrap();
+            db.put("key", "same").unwrap();
+            let mut deleted = DeletedRanges::begin(db.store()).unwrap();
+            deleted.add(KeyspaceId::DEFAULT, crate::Keyspace::layout(&db), Bounds::default());
+
+            let outcome = deleted.commit(db.store(), |reads| {
+                // With so many keys, neither the writer nor the replica remembers the put. The
+                // writer never knows of one from another node.
+                let mut racing = db.batch();
+                racing.put(&db, "key", "same")?;
+                for _ in 0..=256 {
+                    racing.delete(&other, vec![0; crate::KEY_LEN_MAX])?;
+                }
+                racing.commit().and_then(|_| other.put("later", ""))?;
+
+                let mut batch = engine::Batch::new();
+                batch.delete_range(KeyspaceId::DEFAULT, &engine::Range::all())?;
+                db.store().commit(Write { reads, ..Write::durable(Action::Batch(batch)) })
+            });
+            assert!(matches!(outcome, Err(Error::Conflict)), "{outcome:?}");
+            assert!(db.contains_key("key").unwrap());
+        }
     }
 }

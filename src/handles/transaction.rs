@@ -161,6 +161,7 @@ impl OpenSnapshot {
             is_speculative: self.is_speculative,
             on_conflict,
             deadline,
+            forbids_puts: false,
             watch: std::sync::OnceLock::new(),
         }))
     }

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use crate::manifest::level_cursor::LevelCursor;
 use crate::table::ReadMode;
 use crate::types::cursor::Cursor;
-use crate::types::key::{CellKind, FullRange};
+use crate::types::key::{CellKind, FullRange, KEYSPACE_LEN};
 use crate::{Index, KeyspaceId, Range, Result, View};
 
 impl View {
-    /// Returns whether an entry after `index` has put a key in `range`. A put that has been deleted
-    /// again may or may not count. Only the tables that have cells of such entries are read.
+    /// Returns whether an entry after `index` has put a key in `range` that still exists. Compaction
+    /// keeps the index of such a put, so all replicas get the same answer. Only the tables that have
+    /// cells of later entries are scanned.
     ///
     /// # Errors
     ///
@@ -26,7 +27,10 @@ impl View {
         let has_put = |cursor: &mut dyn Cursor| -> Result<bool> {
             cursor.seek(&range.start, Index::NEWEST)?;
             while let Some(cell) = cursor.cell().filter(|cell| cell.key < &range.end[..]) {
-                if cell.kind != CellKind::Delete && index < cell.index && cell.index <= self.index()
+                let is_later = index < cell.index && cell.index <= self.index();
+                if is_later
+                    && cell.kind != CellKind::Delete
+                    && self.value_len(keyspace, &cell.key[KEYSPACE_LEN..])?.is_some()
                 {
                     return Ok(true);
                 }

@@ -274,6 +274,7 @@ pub(super) fn transaction(
         is_speculative: false,
         on_conflict,
         deadline: Deadline::NEVER,
+        forbids_puts: false,
         watch: OnceLock::new(),
     };
     Ok(Some(Arc::new(Write { reads: Some(reads), ..Write::durable(Action::Batch(batch)) })))

@@ -14,7 +14,7 @@
 //! that pass to an overlay of pending writes.
 //!
 //! Some entries are not predicted: the opening and the upkeep of a session, a change of keyspaces,
-//! a reset of the time, and a large batch. After one of those:
+//! a reset of the time, an ingestion that deletes ranges, and a large batch. After one of those:
 //!
 //! 1. The remaining commands of the round are *postponed*. Each is logged with the outcome `Early`,
 //!    which does not use up its number, and its sender proposes it again.
@@ -39,7 +39,7 @@ use super::format::{
     is_request, malformed,
 };
 use super::handler::HandlerState;
-use super::proof::has_reads;
+use super::proof::{forbids_puts, has_reads};
 use super::sessions::{Sessions, Standing};
 use crate::keys::overlay::Layered;
 use crate::store::write::command::{Context, Effect, Obstacle, PendingWrites};
@@ -235,13 +235,15 @@ impl CommandExecutor {
     }
 
     fn predict_write(&mut self, proof: &[u8], batch: &[u8], round: &Round) {
-        if batch.len() > PREDICTED_LEN_MAX {
+        // Puts are found by their log indexes, which the pending writes lack.
+        if batch.len() > PREDICTED_LEN_MAX || forbids_puts(proof) {
             return self.stop_predicting();
         }
 
         let state = self.state(round);
+        let view = || &*round.view;
         let verdict =
-            self.handler.validate(proof, batch, round.time_ms, &state, Some(&state.overlay));
+            self.handler.validate(proof, batch, round.time_ms, &state, view, Some(&state.overlay));
         drop(state);
 
         match verdict {

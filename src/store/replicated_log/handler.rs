@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use strandline_disk::canary;
 use strandline_engine as engine;
-use strandline_engine::{Changes, Entry, KeyspaceCommand, KeyspaceId, OpKind, Read};
+use strandline_engine::{Changes, Entry, KeyspaceCommand, KeyspaceId, OpKind, Read, View};
 use strandline_replication::group::{self, ExecutorHealth, ReplyBuffer};
 
 use super::executor::CommandExecutor;
@@ -71,19 +71,25 @@ pub(crate) struct HandlerState {
 
 impl HandlerState {
     /// Decides whether a batch may be applied to `state`, in an entry with the time `time_ms`.
-    /// `pending` has the writes in `state` that this replica may not have applied yet.
-    pub(super) fn validate(
+    /// `pending` has the writes in `state` that this replica may not have applied yet. `view`
+    /// returns the state without those, which must then have the same keyspaces.
+    pub(super) fn validate<'a>(
         &self,
         proof: &[u8],
         batch: &[u8],
         time_ms: u64,
         state: &dyn Read,
+        view: impl FnOnce() -> &'a View,
         pending: Option<&Overlay>,
     ) -> engine::Result<Verdict> {
         if !proof.is_empty() {
             let proof = Proof::decode(proof)?;
-            if let Some(name) = proof.replaced_name(state) {
+            let view = view();
+            if let Some(name) = proof.replaced_name(view) {
                 return Ok((Outcome::Replaced, name.into()));
+            }
+            if proof.has_forbidden_put(view, || lock(&self.recent).written(&proof))? {
+                return Ok((Outcome::Conflict, Vec::new()));
             }
 
             let has_expired = proof.deadline.is_some_and(|deadline| deadline.has_passed(time_ms));
@@ -218,6 +224,9 @@ impl RequestHandler {
         time_ms: u64,
         changes: &mut Changes<'_>,
     ) -> engine::Result<Verdict> {
+        let validate = |proof: &[u8], batch: &[u8], changes: &Changes<'_>| {
+            self.state.validate(proof, batch, time_ms, changes, || view_before(changes), None)
+        };
         let (proof, batch, command_reply) = match body {
             Body::Write { proof, batch } => (proof, batch, None),
             Body::Result { outcome: Outcome::Done, detail, batch } => {
@@ -228,7 +237,7 @@ impl RequestHandler {
             Body::ResetTime => return Ok(DONE),
             Body::Keyspace(command) => return self.change_keyspaces(command, changes),
             Body::Ingest { proof, command } => {
-                let verdict = self.state.validate(proof, &[], time_ms, changes, None)?;
+                let verdict = validate(proof, &[], changes)?;
                 return if verdict == DONE {
                     self.change_keyspaces(command, changes)
                 } else {
@@ -240,7 +249,7 @@ impl RequestHandler {
             }
         };
 
-        let verdict = self.state.validate(proof, batch, time_ms, changes, None)?;
+        let verdict = validate(proof, batch, changes)?;
         if verdict != DONE {
             return Ok(verdict);
         }
@@ -299,6 +308,10 @@ impl RequestHandler {
         }
         changes.change_keyspaces(command).map(|()| DONE)
     }
+}
+
+pub(crate) fn view_before<'a>(changes: &Changes<'a>) -> &'a View {
+    changes.view_before().expect("a store applies the entry")
 }
 
 /// An outcome and its detail.
@@ -402,12 +415,13 @@ pub(super) mod tests {
     };
 
     use super::super::format::{Label, opening_entry};
-    use super::super::proof::{add_name, limit, prove};
+    use super::super::proof::{add_binding, forbid_puts, limit, prove};
     use super::super::sessions::client::{Session, Setback};
     use super::*;
     use crate::keys::layout::Deadline;
     use crate::keys::overlay::Layered;
     use crate::keys::range::Bounds;
+    use crate::store::write::binding::Binding;
     use crate::store::write::history::ReadSet;
 
     const NOW_MS: u64 = 1000;
@@ -663,31 +677,78 @@ pub(super) mod tests {
     /// The node that proposes a write may not have applied a swap that precedes it in the log.
     #[test]
     fn a_write_is_refused_once_another_keyspace_has_its_name_also_after_a_power_cut() {
+        let mut bound = Vec::new();
+        add_binding(&mut bound, Binding { keyspace: KeyspaceId(2), opened: Index(4) });
+        assert_eq!(bound, b"\0\0\0\0\0\0\0\0\x04\x02\0\0\0\x04\0\0\0\0\0\0\0");
+        check_refusal_after_swap(&bound);
+
+        // The logs of earlier builds have the name instead.
+        check_refusal_after_swap(b"\0\0\0\0\0\0\0\0\x03\x02\0\0\0\x01\0\0\0a");
+    }
+
+    fn check_refusal_after_swap(proof: &[u8]) {
         let disk = SimulatedDisk::new(1);
         let log = Log::open(&disk);
         let session = log.session();
         let [old, new] = ["a", "b"].map(|name| log.db.create_keyspace(name).unwrap());
-        let mut proof = Vec::new();
-        add_name(&mut proof, (old, "a"));
-        assert_eq!(proof, b"\0\0\0\0\0\0\0\0\x03\x02\0\0\0\x01\0\0\0a");
-        assert_eq!(log.put((session, 1), &proof, "before").outcome, Outcome::Done);
+        assert_eq!(log.put((session, 1), proof, "before").outcome, Outcome::Done);
 
         let first = engine::Rename { keyspace: old, from: "a", to: "b" };
         let second = Some(engine::Rename { keyspace: new, from: "b", to: "a" });
         let swap = engine::Renaming { first, second }.encode().unwrap();
         assert_eq!(log.change_keyspaces((session, 2), &swap), Outcome::Done);
-        let refusal = log.put((session, 3), &proof, "after");
+        let refusal = log.put((session, 3), proof, "after");
         assert_eq!((refusal.outcome, &refusal.detail[..]), (Outcome::Replaced, &b"a"[..]));
 
         let ingest = engine::Ingest { ranges: &[], source: engine::IngestSource::Staged(new) };
         let command = &ingest.encode().unwrap()[engine::ENTRY_HEADER_LEN..];
-        let body = Body::Ingest { proof: &proof, command };
+        let body = Body::Ingest { proof, command };
         assert_eq!(log.send((session, 4), &body).outcome, Outcome::Replaced);
 
         disk.power_cut();
         let log = Log::open(&disk);
-        assert_eq!(log.put((session, 3), &proof, "after"), refusal);
+        assert_eq!(log.put((session, 3), proof, "after"), refusal);
         assert_eq!(log.value(), "before");
+    }
+
+    #[test]
+    fn a_forbidden_put_is_found_alike_by_replicas_that_have_compacted_or_restarted() {
+        let encode = |key: &[u8], kind| {
+            let mut batch = engine::Batch::new();
+            batch.push(engine::Op { keyspace: KeyspaceId::DEFAULT, key, kind }).unwrap();
+            batch
+        };
+        let same = [encode(b"key", OpKind::Put(b"same"))];
+        let undone = [encode(b"new", OpKind::Put(b"")), encode(b"new", OpKind::Delete)];
+        let cases = [(&same[..], Outcome::Conflict), (&undone, Outcome::Done)];
+
+        for (writes, expected) in cases {
+            for (compacts, restarts) in [(false, false), (false, true), (true, true)] {
+                let disk = SimulatedDisk::new(1);
+                let mut log = Log::open(&disk);
+                let session = log.session();
+                log.put((session, 1), b"", "same");
+                let plain = log.prove(Bounds::default());
+                let proof = forbid_puts(plain.clone());
+                assert_eq!(proof, [&plain[..8], &[5], &plain[8..]].concat());
+
+                for (number, batch) in (2..).zip(writes) {
+                    log.send(
+                        (session, number),
+                        &Body::Write { proof: b"", batch: batch.encoded() },
+                    );
+                }
+                if compacts {
+                    log.db.compact_range(KeyspaceId::DEFAULT, &engine::Range::all()).unwrap();
+                }
+                if restarts {
+                    log.db.flush().unwrap();
+                    disk.power_cut();
+                    log = Log::open(&disk);
+                }
+                assert_eq!(log.put((session, 9), &proof, "").outcome, expected);
+            }
+        }
     }
 
     #[test]

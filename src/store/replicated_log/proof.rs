@@ -12,8 +12,11 @@
 //! *parts* with a hash each, and the replica reads only the parts that [may have
 //! changed](super::recent).
 //!
-//! The proof of any write also has the [names](crate::store::write::binding) under which its
-//! keyspaces were opened, because another node may have swapped them.
+//! A hash does not show a put of the value that a key already had. An ingestion must not delete
+//! such a put, so its proof *forbids puts*: no live pair may be from an entry after its index.
+//!
+//! The proof of any write also has the [bindings](crate::store::write::binding) of its handles,
+//! because another node may have renamed or swapped their keyspaces.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -21,12 +24,13 @@ use std::ops::Range;
 use sha2::{Digest, Sha256};
 use strandline_disk::canary;
 use strandline_engine as engine;
-use strandline_engine::{Index, KeyspaceId, Pair, Read};
+use strandline_engine::{Index, KeyspaceId, Pair, Read, View};
 
 use super::format::{Input, encode_ranges, length, malformed, put_bytes};
 use crate::keys::layout::Deadline;
 use crate::keys::overlay::{Layered, Overlay};
 use crate::keys::range::Bounds;
+use crate::store::write::binding::Binding;
 use crate::store::write::history::ReadSet;
 
 /// A longer list of reads is replaced by one range for each keyspace. The whole proof must fit into
@@ -44,8 +48,15 @@ const OVERHEAD: usize = 64;
 
 /// A part starts with the byte 0 or 1, for `is_pending`. This value starts the deadline instead.
 const TAG_DEADLINE: u8 = 2;
-/// This value starts a keyspace and its name. The names come last.
+/// This value starts a keyspace and its name. Only the logs of earlier builds have it.
 const TAG_NAME: u8 = 3;
+/// This value starts a binding. The bindings come last.
+const TAG_BINDING: u8 = 4;
+/// This value stands alone, and comes first.
+const TAG_FORBIDS_PUTS: u8 = 5;
+
+/// The offset of the first tag, which follows the index.
+const FIRST_TAG: usize = size_of::<u64>();
 
 /// A decoded proof. An empty one has no parts, and always holds.
 #[derive(Default)]
@@ -55,6 +66,8 @@ pub(crate) struct Proof {
     pub reads: ReadSet,
     /// The transaction is valid only in an entry from before this time.
     pub deadline: Option<Deadline>,
+    forbids_puts: bool,
+    bindings: Vec<Binding>,
     /// The write is valid only while none of these names belongs to another keyspace.
     names: Vec<(KeyspaceId, String)>,
     parts: Vec<Part>,
@@ -105,19 +118,32 @@ pub(crate) fn limit(mut proof: Vec<u8>, deadline: Deadline) -> Vec<u8> {
     proof
 }
 
-/// Adds the name of a keyspace to an encoded proof, which may be empty.
-pub(crate) fn add_name(proof: &mut Vec<u8>, (keyspace, name): (KeyspaceId, &str)) {
+/// Makes an encoded proof fail after any put in its ranges. An empty one stays empty.
+pub(crate) fn forbid_puts(mut proof: Vec<u8>) -> Vec<u8> {
+    if !proof.is_empty() {
+        proof.insert(FIRST_TAG, TAG_FORBIDS_PUTS);
+    }
+    proof
+}
+
+/// Returns whether an encoded proof is a result of [`forbid_puts`].
+pub(crate) fn forbids_puts(proof: &[u8]) -> bool {
+    proof.get(FIRST_TAG) == Some(&TAG_FORBIDS_PUTS)
+}
+
+/// Adds a binding to an encoded proof, which may be empty.
+pub(crate) fn add_binding(proof: &mut Vec<u8>, Binding { keyspace, opened }: Binding) {
     if proof.is_empty() {
         proof.extend_from_slice(&0_u64.to_le_bytes());
     }
-    proof.push(TAG_NAME);
+    proof.push(TAG_BINDING);
     proof.extend_from_slice(&keyspace.0.to_le_bytes());
-    put_bytes(proof, name.as_bytes());
+    proof.extend_from_slice(&opened.0.to_le_bytes());
 }
 
 /// Returns whether an encoded proof is that of a write which has read something.
 pub(crate) fn has_reads(proof: &[u8]) -> bool {
-    proof.get(size_of::<u64>()).is_some_and(|tag| *tag != TAG_NAME)
+    proof.get(FIRST_TAG).is_some_and(|tag| *tag != TAG_BINDING)
 }
 
 impl Proof {
@@ -126,47 +152,59 @@ impl Proof {
             return Ok(Self::default());
         }
         let mut input = Input(bytes);
-        let at = Index(input.u64()?);
+        let mut proof = Self { at: Index(input.u64()?), ..Self::default() };
 
         let mut ranges = Vec::new();
-        let mut parts = Vec::new();
-        let mut deadline = None;
-        let mut names = Vec::new();
         while !input.0.is_empty() {
-            let [tag] = input.array()?;
-            if tag == TAG_DEADLINE {
-                deadline = Some(Deadline(input.u64()?));
-                continue;
+            match input.array()? {
+                [TAG_DEADLINE] => proof.deadline = Some(Deadline(input.u64()?)),
+                [TAG_NAME] => {
+                    let keyspace = KeyspaceId(input.u32()?);
+                    proof.names.push((keyspace, String::from_utf8_lossy(input.bytes()?).into()));
+                }
+                [TAG_BINDING] => {
+                    let keyspace = KeyspaceId(input.u32()?);
+                    proof.bindings.push(Binding { keyspace, opened: Index(input.u64()?) });
+                }
+                [TAG_FORBIDS_PUTS] => proof.forbids_puts = true,
+                [flag @ (0 | 1)] => {
+                    let hash = input.array()?;
+                    let first = ranges.len();
+                    ranges.extend(input.ranges()?);
+                    let ranges = first..ranges.len();
+                    proof.parts.push(Part { is_pending: flag == 1, hash, ranges });
+                }
+                [tag] => return Err(malformed(format!("a proof has the unknown tag {tag}"))),
             }
-            if tag == TAG_NAME {
-                names.push((
-                    KeyspaceId(input.u32()?),
-                    String::from_utf8_lossy(input.bytes()?).into(),
-                ));
-                continue;
-            }
-
-            let is_pending = tag != 0;
-            let hash = input.array()?;
-            let first = ranges.len();
-            ranges.extend(input.ranges()?);
-            parts.push(Part { is_pending, hash, ranges: first..ranges.len() });
         }
 
-        let reads = ReadSet::new(ranges.iter().cloned());
-        if reads.ranges() != ranges {
+        proof.reads = ReadSet::new(ranges.iter().cloned());
+        if proof.reads.ranges() != ranges {
             return Err(malformed("the ranges of a proof overlap or are out of order".into()));
         }
-        Ok(Self { at, reads, deadline, names, parts })
+        Ok(proof)
     }
 
-    /// Returns a name that belongs to another keyspace in `state`, although its own still exists.
-    pub(crate) fn replaced_name(&self, state: &dyn Read) -> Option<&str> {
+    /// Returns a name that makes one of the write's handles stale in `view`.
+    pub(crate) fn replaced_name(&self, view: &View) -> Option<String> {
         let is_replaced = |(keyspace, name): &&(KeyspaceId, String)| {
-            state.find_keyspace(name).is_some_and(|holder| holder != *keyspace)
-                && state.has_keyspace(*keyspace)
+            view.keyspace(name).is_some_and(|holder| holder != *keyspace)
+                && view.has_keyspace(*keyspace)
         };
-        self.names.iter().find(is_replaced).map(|(_, name)| name.as_str())
+        let of_names = || self.names.iter().find(is_replaced).map(|(_, name)| name.clone());
+        self.bindings.iter().find_map(|binding| binding.replaced_name(view)).or_else(of_names)
+    }
+
+    /// Returns whether `view` has a put that the proof forbids. `written` is as for
+    /// [`holds`](Self::holds), and is called only if the proof forbids any.
+    pub(crate) fn has_forbidden_put(
+        &self,
+        view: &View,
+        written: impl FnOnce() -> Option<Vec<bool>>,
+    ) -> engine::Result<bool> {
+        Ok(self.forbids_puts
+            && written().is_none_or(|written| written.contains(&true))
+            && self.reads.has_put_since(self.at, view)?)
     }
 
     pub(crate) fn part_count(&self) -> usize {

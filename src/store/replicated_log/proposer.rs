@@ -54,7 +54,7 @@ use super::format::{
     request_of_reply_key, upkeep_entry,
 };
 use super::host::Host;
-use super::proof::add_name;
+use super::proof::add_binding;
 use super::sessions::client::{BACKLOG_LEN_MAX, Session, Setback};
 use super::sessions::upkeep::Schedule;
 use super::window::{self, Next, Window};
@@ -319,7 +319,7 @@ impl Proposer {
         // The upkeep comes last, because the leader postpones the commands that follow it.
         drop(state);
         let requests = requests.into_iter().map(|(label, write, lost_leaders)| {
-            let proof = proof_of(&write, self.host.engine());
+            let proof = proof_of(&write);
             let mut entry = label.new_entry(body_len_max(&write) + proof.len());
             encode_into(&mut entry, &write, &proof, lost_leaders);
             entry
@@ -856,12 +856,10 @@ impl CompletionSink for Signal {
 }
 
 /// Returns the conditions that the replicas check before they apply `write`.
-fn proof_of<'a>(write: &'a Write, engine: &engine::Engine) -> Cow<'a, [u8]> {
+fn proof_of(write: &Write) -> Cow<'_, [u8]> {
     let mut proof = Cow::from(write.reads.as_ref().map_or(&[][..], |reads| &reads.proof));
     for binding in write.bindings.iter() {
-        for name in binding.names(&engine.view()) {
-            add_name(proof.to_mut(), name);
-        }
+        add_binding(proof.to_mut(), binding);
     }
     proof
 }

@@ -13,8 +13,8 @@
 //!
 //! A read checks this in the state that it reads, and a write when it takes its place in the log.
 //! The write of a transaction also checks the handles through which that has read. A node may not
-//! have applied a swap yet, so a replicated write carries its names, and every replica checks them
-//! (see `proof`).
+//! have applied a swap yet, so a replicated write carries its bindings, and every replica checks
+//! them (see `proof`).
 
 use strandline_engine::{Engine, Index, KeyspaceId, KeyspaceName, Read, View};
 
@@ -25,9 +25,9 @@ use crate::{Error, Result};
 /// then, so a write can copy this without touching memory that other threads share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Binding {
-    keyspace: KeyspaceId,
+    pub keyspace: KeyspaceId,
     /// An index at which the keyspace had the handle's name.
-    opened: Index,
+    pub opened: Index,
 }
 
 impl Binding {
@@ -50,40 +50,29 @@ impl Binding {
         Some(Self { keyspace, opened: replaced.map_or(view.index(), before) })
     }
 
-    /// Fails if the handle is stale in `view`. It never is in a view from before its opening.
+    /// Fails if the handle is stale in `view`.
     pub(crate) fn check(self, view: &View) -> Result<()> {
+        self.replaced_name(view).map_or(Ok(()), |name| Err(Error::KeyspaceReplaced { name }))
+    }
+
+    /// Returns the name that makes the handle stale in `view`. It never is in a view from before its
+    /// opening. Replicas decide logged writes by this, so a change of the rules is one of the format.
+    pub(crate) fn replaced_name(self, view: &View) -> Option<String> {
         if view.index() <= self.opened || !view.has_keyspace(self.keyspace) {
-            return Ok(());
+            return None;
         }
 
         // After so many renamings that its name is forgotten, the handle counts as stale.
         let Some(names) = view.keyspace_names_since(self.keyspace, self.opened) else {
             let stored = view.keyspace_name(self.keyspace).unwrap_or_default();
-            return Err(Error::KeyspaceReplaced { name: Layout::decode(stored).name().into() });
+            return Some(Layout::decode(stored).name().into());
         };
         let is_replaced = |lost: &KeyspaceName<'_>| {
             view.keyspace(lost.name).is_some_and(|holder| !was_created(view, holder, *lost))
         };
         let current = names.clone().last().map(|current| current.name);
-        match names.take_while(|had| Some(had.name) != current).find(is_replaced) {
-            Some(lost) => Err(Error::KeyspaceReplaced { name: lost.name.into() }),
-            None => Ok(()),
-        }
-    }
-
-    /// Returns the names that no other keyspace may have when the replicas apply a write, as far as
-    /// `view` knows them. The replicas cannot tell a replacement from a keyspace that was created
-    /// under a name, so they are not asked to check a name that has been reused in that way.
-    #[cfg(feature = "replicated")]
-    pub(crate) fn names(self, view: &View) -> impl Iterator<Item = (KeyspaceId, &str)> {
-        let names = view.keyspace_names_since(self.keyspace, self.opened);
-        let current = names.clone().and_then(Iterator::last).map(|current| current.name);
-        let lost = names.into_iter().flatten().take_while(move |had| Some(had.name) != current);
-        let is_reused = |lost: &KeyspaceName<'_>| {
-            view.keyspace(lost.name).is_some_and(|holder| was_created(view, holder, *lost))
-        };
-        let checked = lost.filter(move |lost| !is_reused(lost)).map(|lost| lost.name);
-        checked.chain(current).map(move |name| (self.keyspace, name))
+        let mut lost = names.take_while(|had| Some(had.name) != current);
+        lost.find(is_replaced).map(|lost| lost.name.into())
     }
 }
 

@@ -36,7 +36,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use strandline_disk::canary;
 use strandline_engine as engine;
-use strandline_engine::{KeyspaceCommand, KeyspaceId, Op, OpKind, Read};
+use strandline_engine::{KeyspaceCommand, KeyspaceId, Op, OpKind, Read, View};
 
 use super::last_writes::LastWrites;
 use super::{Action, Write, command_of};
@@ -243,6 +243,16 @@ impl ReadSet {
         self.ranges.iter().any(|(keyspace, Bounds { start, end })| {
             !other.touched(*keyspace, start, end.as_deref()).is_empty()
         })
+    }
+
+    /// Returns whether an entry after `index` has put a key in these ranges that `view` still has.
+    pub(crate) fn has_put_since(&self, index: engine::Index, view: &View) -> engine::Result<bool> {
+        for (keyspace, bounds) in &self.ranges {
+            if view.has_put_since(*keyspace, &bounds.to_range(), index)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns whether two states have the same pairs in these ranges.

@@ -1061,6 +1061,7 @@ impl Writer {
         let old = &reads.snapshot;
         let is_dropped = |id| old.view.has_keyspace(id) && !view.has_keyspace(id);
         let is_valid = !reads.set.ranges().iter().any(|(id, _)| is_dropped(*id))
+            && !(reads.forbids_puts && reads.set.has_put_since(old.view.index(), &view)?)
             && reads.set.is_alike_in(old, &view)?;
         if is_valid {
             reads.watch.get_or_init(|| watch);

@@ -24,6 +24,7 @@ fn reads(set: ReadSet, (snapshot, sequence): (Layered, u64)) -> Reads {
         is_speculative: false,
         on_conflict: OnConflict::Wait,
         deadline: Deadline::NEVER,
+        forbids_puts: false,
         watch: std::sync::OnceLock::new(),
         #[cfg(feature = "replicated")]
         proof: Vec::new(),

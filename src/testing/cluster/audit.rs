@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 
 use strandline_engine as engine;
 use strandline_engine::{
-    Changes, ENTRY_HEADER_LEN, Entry, EntryHeader, GrowthCheck, Index, KeyspaceId, Read,
+    Changes, ENTRY_HEADER_LEN, Entry, EntryHeader, GrowthCheck, Index, KeyspaceId,
 };
 use strandline_replication::group::{Application, Executor, ReplyBuffer};
 use strandline_simulation::world::stats::Stats;
@@ -32,7 +32,7 @@ use super::program::{CLIENTS_PER_NODE, Run};
 use super::report::Report;
 use super::types::Types;
 use crate::store::replicated_log::format::{Body, Outcome, Reply, body_of, decode_failure};
-use crate::store::replicated_log::handler::RequestHandler;
+use crate::store::replicated_log::handler::{RequestHandler, view_before};
 use crate::store::replicated_log::host::CheckReply;
 use crate::store::replicated_log::proof::{Proof, has_reads};
 use crate::store::write::command::Failure;
@@ -351,14 +351,18 @@ impl Audit {
         &self,
         entry: &Entry<'_>,
         body: &Body<'_>,
-        state: &dyn Read,
+        state: &Changes<'_>,
     ) -> engine::Result<bool> {
         match *body {
             Body::Write { proof, .. } => {
                 let proof = Proof::decode(proof)?;
                 let is_late =
                     proof.deadline.is_some_and(|end| end.has_passed(entry.header.time_ms));
-                Ok(!is_late && proof.replaced_name(state).is_none() && proof.holds(state, None)?)
+                let view = view_before(state);
+                Ok(!is_late
+                    && proof.replaced_name(view).is_none()
+                    && !proof.has_forbidden_put(view, || None)?
+                    && proof.holds(state, None)?)
             }
             // These failures do not come from the machine.
             Body::Result { outcome: Outcome::Failed, detail, .. }

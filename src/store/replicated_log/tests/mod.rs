@@ -4,6 +4,7 @@
 
 mod in_flight;
 mod ordered_sessions;
+mod stale_handles;
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
