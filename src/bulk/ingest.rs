@@ -293,8 +293,8 @@ impl Ingestion {
     ///   times if its keys do not ascend in each keyspace.
     /// - A replica that is down cannot be asked for that space. It builds the tables when it
     ///   reaches the commit, and its own reads and writes wait meanwhile.
-    /// - If the disk fills up during the commit, the store completes the ingestion by itself once it
-    ///   has the space. Until then, a local store takes no writes, and a replica gives up
+    /// - If the disk fills up during the commit, the store completes the ingestion by itself once
+    ///   it has the space. Until then, a local store takes no writes, and a replica gives up
     ///   leadership and fails its own requests.
     /// - In a replicated store, the commit reads the deleted ranges, and is validated like a
     ///   [transaction](crate::Transaction#limitations) that has scanned them. To replace a large

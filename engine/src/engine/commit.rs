@@ -851,8 +851,8 @@ impl Applier {
         if !is_repeated {
             return Err(error);
         }
-        // If another thread has completed the ingestion's flush meanwhile, nothing is postponed, and
-        // the entry has succeeded.
+        // If another thread has completed the ingestion's flush meanwhile, nothing is postponed,
+        // and the entry has succeeded.
         if is_replica && !tree.postpone_ingestion(index)? {
             return Ok(());
         }

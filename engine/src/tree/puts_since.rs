@@ -9,9 +9,9 @@ use crate::types::key::{CellKind, FullRange, KEYSPACE_LEN};
 use crate::{Index, KeyspaceId, Range, Result, View};
 
 impl View {
-    /// Returns whether an entry after `index` has put a key in `range` that still exists. Compaction
-    /// keeps the index of such a put, so all replicas get the same answer. Only the tables that have
-    /// cells of later entries are scanned.
+    /// Returns whether an entry after `index` has put a key in `range` that still exists.
+    /// Compaction keeps the index of such a put, so all replicas get the same answer. Only the
+    /// tables that have cells of later entries are scanned.
     ///
     /// # Errors
     ///

@@ -55,8 +55,9 @@ impl Binding {
         self.replaced_name(view).map_or(Ok(()), |name| Err(Error::KeyspaceReplaced { name }))
     }
 
-    /// Returns the name that makes the handle stale in `view`. It never is in a view from before its
-    /// opening. Replicas decide logged writes by this, so a change of the rules is one of the format.
+    /// Returns the name that makes the handle stale in `view`. It never is in a view from before
+    /// its opening. Replicas decide logged writes by this, so a change of the rules is one of the
+    /// format.
     pub(crate) fn replaced_name(self, view: &View) -> Option<String> {
         if view.index() <= self.opened || !view.has_keyspace(self.keyspace) {
             return None;

@@ -101,8 +101,8 @@ pub(crate) struct Reads {
     /// The earliest time at which a key that it has read expires. It must commit before then,
     /// because other transactions may act on that key's absence.
     pub deadline: Deadline,
-    /// Whether the write deletes what it has read. Even a put of the value that a key already had is
-    /// then a conflict.
+    /// Whether the write deletes what it has read. Even a put of the value that a key already had
+    /// is then a conflict.
     pub forbids_puts: bool,
     /// Set once it has been validated against the writes that the history has forgotten.
     pub watch: OnceLock<Arc<Watch>>,

@@ -295,8 +295,8 @@ impl Host {
                 self.compare(node, map, id)
             };
 
-            // Only this process knows how a deleted group has ended, so even a leaving node must act
-            // on that now.
+            // Only this process knows how a deleted group has ended, so even a leaving node must
+            // act on that now.
             let is_released = is_staying || is_deleted;
             match comparison {
                 // The replica may have found a conflict itself while it was being closed.
