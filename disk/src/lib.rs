@@ -274,6 +274,11 @@ pub trait File: Any + Send + Sync + fmt::Debug {
     fn reserve_zeros(&self, _len: u64) -> Result<bool> {
         Ok(false)
     }
+    /// Returns whether a log file may have [reserved](File::reserve_zeros) blocks that were never
+    /// written. The answer affects only speed.
+    fn has_reserved_blocks(&self) -> bool {
+        false
+    }
     /// Fails with [`Error::Vanished`] if the path of a [log](OpenMode::Log) file no longer leads to
     /// it. The default suits files that cannot tell.
     fn check_path(&self) -> Result<()> {

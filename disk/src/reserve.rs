@@ -710,6 +710,10 @@ impl File for ReservedFile {
         self.reserve.retry(len, || self.inner.reserve_zeros(len))
     }
 
+    fn has_reserved_blocks(&self) -> bool {
+        self.inner.has_reserved_blocks()
+    }
+
     fn check_path(&self) -> Result<()> {
         self.inner.check_path()
     }

@@ -34,6 +34,10 @@ fn orphaned_writes(seed: u64, _: Family) {
     scenarios::orphaned_writes(seed);
 }
 
+fn reordered_zeros(seed: u64, _: Family) {
+    scenarios::reordered_zeros(seed);
+}
+
 fn flipped_bit(seed: u64, family: Family) {
     scenarios::flipped_bit(seed, None, family);
 }
@@ -60,7 +64,7 @@ fn resume_after_outages(seed: u64, family: Family) {
 
 /// Each entry has a canary, its budget of seeds, the checker that must detect it, and a fragment of
 /// the expected message.
-const CANARIES: [(&str, u64, Checker, &str); 17] = [
+const CANARIES: [(&str, u64, Checker, &str); 18] = [
     ("wal/no-directory-sync-after-create", 50, simulation, ""),
     ("wal/corruption-taken-for-torn-tail", 200, flipped_bit, "no error was reported"),
     ("wal/sync-error-ignored", 50, simulation, ""),
@@ -78,6 +82,7 @@ const CANARIES: [(&str, u64, Checker, &str); 17] = [
     ("wal/needed-records-skipped", 1, skip_unneeded, "a needed record was skipped"),
     ("wal/replaced-segment-not-restored", 1, repair_with_windows_rules, "no such file"),
     ("wal/poison-drops-failed-groups", 10, resume_after_outages, ""),
+    ("wal/group-overtakes-zeros", 10, reordered_zeros, ""),
 ];
 
 /// Runs a checker on its own thread, so that a hang can be detected. Returns the message of its

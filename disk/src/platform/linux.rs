@@ -95,6 +95,13 @@ pub(crate) fn fallocate(file: &File, len: u64) -> io::Result<()> {
     Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len)?)
 }
 
+/// Returns whether a file has blocks that were never written, whether or not they are reserved.
+pub(crate) fn has_holes(file: &File) -> bool {
+    // The end of a file counts as a hole too.
+    let first = rustix::fs::seek(file, rustix::fs::SeekFrom::Hole(0));
+    first.is_ok_and(|first| file.metadata().is_ok_and(|metadata| first < metadata.len()))
+}
+
 /// Returns the quotas of this process's user and group on the file system of `dir`. The quota of a
 /// project needs no call, because `statvfs` reports it as the size of the volume.
 pub(crate) fn quotas(dir: &Path) -> Vec<Quota> {

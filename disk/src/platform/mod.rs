@@ -123,6 +123,7 @@ forward! {
     fn has_write_back(file: &File) -> bool;
     fn write_back(file: &File, range: Range<u64>) -> io::Result<()>;
     fn fallocate(file: &File, len: u64) -> io::Result<()>;
+    fn has_holes(file: &File) -> bool;
     fn bypass_page_cache(options: &mut OpenOptions);
     fn direct_alignment(file: &File) -> DirectAlignment;
     fn disable_copy_on_write(file: &File);

@@ -407,4 +407,8 @@ impl File for RealFile {
         // direct I/O, such as a remote one, is less likely to keep that promise across a crash.
         Ok(self.direct && self.fallocate(len)?)
     }
+
+    fn has_reserved_blocks(&self) -> bool {
+        self.direct && platform::has_holes(&self.file)
+    }
 }

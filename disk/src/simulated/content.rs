@@ -44,6 +44,8 @@ pub(super) struct Content {
     pub(super) users: usize,
     /// Whether a power cut has kept an unsynced increase of its length.
     pub(super) may_show_free_blocks: bool,
+    /// Whether it has got its length by reserving zeros.
+    pub(super) is_reserved: bool,
 }
 
 impl Content {

@@ -157,6 +157,24 @@ impl File for SimulatedFile {
         }
         Err(state.fail(fault, call))
     }
+
+    fn reserve_zeros(&self, len: u64) -> Result<bool> {
+        if !self.is_log() || !lock_state(&self.state).reserves_zeros {
+            return Ok(false);
+        }
+        self.allocate(len)?;
+
+        // Another thread may have crashed the process, which frees a file without a durable name.
+        if let Some(content) = lock_state(&self.state).files.get_mut(&self.file) {
+            content.is_reserved = true;
+        }
+        Ok(true)
+    }
+
+    fn has_reserved_blocks(&self) -> bool {
+        let state = lock_state(&self.state);
+        self.is_log() && state.files.get(&self.file).is_some_and(|content| content.is_reserved)
+    }
 }
 
 impl Drop for SimulatedFile {

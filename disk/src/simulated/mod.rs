@@ -49,6 +49,13 @@
 //! disk after its process has crashed, for example in a `drop`, give it a
 //! [`mount`](SimulatedDisk::mount), which stops working too.
 //!
+//! # Reserved zeros
+//!
+//! With [`set_reserves_zeros`](SimulatedDisk::set_reserves_zeros), a log file can get its length
+//! without being written. That is an unsynced change of length. Once it is synced, every sector
+//! reads as zeros until a write to it survives. An unsynced write can thus be lost in any part, as
+//! it is when a file system has not yet recorded that the blocks hold data.
+//!
 //! # The rules of Windows
 //!
 //! [`set_windows_rules`](SimulatedDisk::set_windows_rules) changes the model. Where NTFS, older
@@ -69,7 +76,8 @@
 //!
 //! - Two writes to one sector survive independently, although a page cache would write them
 //!   together.
-//! - If a length survives without its data, the contents of deleted files can reappear.
+//! - If a length survives without its data, the contents of deleted files can reappear. That
+//!   includes the length of reserved zeros that were not synced.
 //! - A write lost by a failed sync is not repaired by a later write to the same page.
 //!
 //! # Limits of the model
@@ -380,6 +388,12 @@ impl SimulatedDisk {
     /// Returns whether the file system has hard links.
     pub fn has_hard_links(&self) -> bool {
         lock_state(&self.state).has_hard_links
+    }
+
+    /// Sets whether log files can [reserve zeros](super::File::reserve_zeros), as with direct I/O on
+    /// Linux. By default they cannot, as on every other system.
+    pub fn set_reserves_zeros(&self, reserves_zeros: bool) {
+        lock_state(&self.state).reserves_zeros = reserves_zeros;
     }
 
     /// Sets whether the disk has [the rules of Windows](self#the-rules-of-windows). By default it

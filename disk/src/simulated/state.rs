@@ -134,6 +134,8 @@ pub(super) struct DiskState {
     /// Whether syncs report success without making anything durable.
     pub(super) lying: bool,
     pub(super) has_hard_links: bool,
+    /// Whether log files can reserve blocks that read as zeros.
+    pub(super) reserves_zeros: bool,
     /// For each sector with a transient fault, the number of reads that will still fail.
     pub(super) transient_read_errors: BTreeMap<(FileId, usize), u32>,
     /// The offset to which the next durable write is misdirected.
@@ -183,6 +185,7 @@ impl DiskState {
             capacity: None,
             lying: false,
             has_hard_links: true,
+            reserves_zeros: false,
             transient_read_errors: BTreeMap::new(),
             misdirect: None,
             losable_writes: VecDeque::new(),

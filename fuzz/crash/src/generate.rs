@@ -48,11 +48,12 @@ impl Program {
     /// Returns the program for the input of a coverage-guided fuzzer.
     pub fn from_bytes(input: &[u8]) -> Program {
         let mut choices = Choices::new(input);
-        // The high bits of the disk's seed make three more choices.
+        // The high bits of the disk's seed make four more choices.
         let disk_seed = choices.any::<u16>();
         let mut setup = Setup {
             disk_seed: disk_seed.into(),
             has_hard_links: disk_seed >> 14 != 1,
+            reserves_zeros: (disk_seed >> 7) % 4 != 0,
             compaction_rate: COMPACTION_RATES[usize::from(disk_seed >> 11) % 8],
             ignores_fsync: false,
             reorders: choices.any(),

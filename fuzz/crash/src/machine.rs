@@ -38,6 +38,7 @@ impl Machine {
         disk.set_windows_rules(setup.has_windows_rules);
         disk.set_stepped(setup.reorders);
         disk.set_hard_links(setup.has_hard_links);
+        disk.set_reserves_zeros(setup.reserves_zeros);
         Machine {
             disk,
             options: options(setup),

@@ -60,6 +60,8 @@ pub(crate) struct Setup {
     /// Whether the named keyspaces are typed.
     pub has_types: bool,
     pub has_hard_links: bool,
+    /// Whether the WAL's larger segments are only reserved. Tiny files never grow to that size.
+    pub reserves_zeros: bool,
     /// The limit on compaction in bytes per second, or 0 for none.
     pub compaction_rate: u64,
     pub memtable_size: usize,
@@ -316,6 +318,7 @@ impl Display for Setup {
             (self.retained_commits > 0, "retained commits"),
             (self.compaction_rate > 0, &*paced),
             (!self.has_hard_links, "no hard links"),
+            (self.reserves_zeros && !self.has_tiny_files, "reserved segments"),
             (self.reorders, "reordered writes"),
             (self.has_windows_rules, "the rules of Windows"),
             (self.ignores_fsync, "on a disk that ignores fsync"),

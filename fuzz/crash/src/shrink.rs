@@ -104,8 +104,9 @@ impl Shrinker {
     }
 
     fn simplify_setup(&mut self) -> bool {
-        let changes: [fn(&mut Setup); 10] = [
+        let changes: [fn(&mut Setup); 11] = [
             |setup| setup.has_hard_links = true,
+            |setup| setup.reserves_zeros = false,
             |setup| setup.compaction_rate = 0,
             |setup| setup.has_cache = true,
             |setup| setup.commits_async = false,

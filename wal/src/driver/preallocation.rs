@@ -388,8 +388,8 @@ impl Shared {
         let mut failure = None;
         for created in created {
             match created {
-                Ok((segment, zeros)) => {
-                    state.core.count_preallocation(if zeros == Zeros::Written { len } else { 0 });
+                Ok(segment) => {
+                    state.core.count_preallocation(if segment.is_reserved { 0 } else { len });
                     state.core.pool_mut().add(segment);
                 }
                 Err(error) => failure = failure.or(Some(error)),
@@ -413,16 +413,13 @@ impl Shared {
 
     /// Creates the next segment, of `len` bytes. If an append waits for a resize, all segments of
     /// that are created at once, so that they share the commits of the file system's journal.
-    fn create_segments(
-        &self,
-        files: &mut Files,
-        len: u64,
-        pace: Pace<'_>,
-    ) -> Vec<Result<(Segment, Zeros)>> {
+    fn create_segments(&self, files: &mut Files, len: u64, pace: Pace<'_>) -> Vec<Result<Segment>> {
         let state = self.lock();
         let log_id = state.core.segments().active().header.log_id;
         let pool = state.core.pool();
-        let zeros = if pool.expects_large_groups() { Zeros::Reserved } else { Zeros::Written };
+        // The smallest segments take few commits, which would each feel a further write of zeros.
+        let (smallest, _) = state.core.options().segment_size_bounds();
+        let zeros = if len > smallest { Zeros::Reserved } else { Zeros::Written };
         // A log without a worker starts no threads.
         let count = if state.worker.is_running() { pool.required_count(len).max(1) } else { 1 };
         drop(state);

@@ -1,10 +1,10 @@
 //! Paces preallocation so that it does not starve commits.
 //!
-//! The background worker preallocates a segment by filling it with zeros. A durable write waits for
-//! any large write that the disk is working on. While a segment was filled at full speed, commits
-//! took up to 70 times as long. The worker therefore writes the zeros in *slices* of 1 MiB, and
-//! spreads them over the time until the segment is needed. Between two slices, the log must write
-//! this many bytes:
+//! On a disk that cannot reserve zeros, the background worker fills each new segment with them. A
+//! durable write waits for any large write that the disk is working on. While a segment was filled
+//! at full speed, commits took up to 70 times as long. The worker therefore writes the zeros in
+//! *slices* of 1 MiB, and spreads them over the time until the segment is needed. Between two
+//! slices, the log must write this many bytes:
 //!
 //! ```text
 //! share = 1 MiB * (usable space of the log - segment size / 4) / zeros left to write

@@ -239,8 +239,10 @@ pub(crate) struct Segment {
     pub path: PathBuf,
     /// The handle for durable writes, and for reads while the segment is active.
     pub file: Arc<dyn File>,
-    /// The length in bytes. Every byte has been written before the first use.
+    /// The length in bytes.
     pub len: u64,
+    /// Whether it has blocks that the file system has reserved, but that were never written.
+    pub is_reserved: bool,
 }
 
 impl Segment {
@@ -249,13 +251,14 @@ impl Segment {
         let path = dir.join(id.file_name());
         let file = disk.open(&path, OpenMode::Log)?;
         let len = file.len()?;
-        Ok(Self { id, path, file, len })
+        Ok(Self { id, path, is_reserved: file.has_reserved_blocks(), file, len })
     }
 
     /// Opens a file of any name, only for reading. It gets the id 0.
     pub(crate) fn open_for_reading(disk: &dyn Disk, path: &Path) -> Result<Self> {
         let file = disk.open(path, OpenMode::Read)?;
-        Ok(Self { id: SegmentId(0), path: path.to_path_buf(), len: file.len()?, file })
+        let len = file.len()?;
+        Ok(Self { id: SegmentId(0), path: path.to_path_buf(), file, len, is_reserved: false })
     }
 
     /// The offset at which the space for groups ends.

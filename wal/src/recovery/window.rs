@@ -211,7 +211,7 @@ mod tests {
         let content: Vec<u8> =
             (0..LEN).map(|at| u8::try_from((at / 4096 + at + salt) % 251).unwrap()).collect();
         file.write_at(&content, 0).unwrap();
-        Segment { id: SegmentId(id), path, file, len: LEN as u64 }
+        Segment { id: SegmentId(id), path, file, len: LEN as u64, is_reserved: false }
     }
 
     /// The window returns the segment's bytes regardless of earlier reads, and reads nothing twice.

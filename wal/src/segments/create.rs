@@ -1,12 +1,11 @@
 //! Creates preallocated segments.
 //!
-//! Reserving blocks with `fallocate` is not enough, because the first write to each block would
-//! still cost a journal commit in the file system. Every byte is therefore written once here, away
-//! from the commit path. This is also the only place where the log can find the disk full.
+//! A new segment is all zeros, except for its header. This is the only place where the log can find
+//! the disk full.
 //!
-//! A log that writes large groups is the exception. That journal commit then costs less than the
-//! zeros, which would double its writes. Its new segments are therefore only reserved, where the
-//! file system can promise that they read as zeros.
+//! Where the file system can reserve blocks that read as zeros, a segment need not be written here.
+//! The write path then adds the zeros that its small groups need (see `write/zero_fill.rs`).
+//! Otherwise every byte is written once here, so that a commit allocates no block.
 //!
 //! The driver calls `create_segment` to keep segments ready for appends, and recovery calls it for
 //! a new log. Repairs use `fill` for their replacement files.
@@ -50,10 +49,10 @@ pub(crate) fn create_segment(
     log_id: u64,
     pace: Pace<'_>,
 ) -> Result<Segment> {
-    Ok(create_segment_with(disk, dir, (id, len), log_id, Zeros::Written, pace)?.0)
+    create_segment_with(disk, dir, (id, len), log_id, Zeros::Written, pace)
 }
 
-/// Like [`create_segment`], with a choice of `zeros`. Also returns how the file has got them.
+/// Like [`create_segment`], with a choice of `zeros`.
 pub(crate) fn create_segment_with(
     disk: &dyn Disk,
     dir: &Path,
@@ -61,7 +60,7 @@ pub(crate) fn create_segment_with(
     log_id: u64,
     zeros: Zeros,
     pace: Pace<'_>,
-) -> Result<(Segment, Zeros)> {
+) -> Result<Segment> {
     let path = dir.join(id.file_name());
     // Ids are never reused, so the file should not exist. If it does, the rename below would
     // silently destroy it.
@@ -109,7 +108,7 @@ pub(crate) fn create_segment_with(
             flush_name(disk, &path)?;
             disk.sync_dir(dir)?;
         }
-        Ok((Segment { id, path: path.clone(), file, len }, zeros))
+        Ok(Segment { id, path: path.clone(), file, len, is_reserved: zeros == Zeros::Reserved })
     });
 
     if created.is_err() {
@@ -129,7 +128,7 @@ pub(crate) fn fill(
 ) -> Result<Segment> {
     let file = disk.open(path, OpenMode::CreateLog)?;
     write_free_segment(&*file, len, log_id, false, &mut unthrottled)?;
-    Ok(Segment { id, path: path.to_path_buf(), file, len })
+    Ok(Segment { id, path: path.to_path_buf(), file, len, is_reserved: false })
 }
 
 /// Writes zeros and the header of a free segment, and syncs the file.

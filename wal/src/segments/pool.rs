@@ -163,6 +163,9 @@ impl SegmentPool {
     /// Adds a newly created segment. The wanted size may have changed while it was being created.
     pub(crate) fn add(&mut self, segment: Segment) {
         self.is_awaited = false;
+        if segment.is_reserved {
+            self.sizer.note_reserved();
+        }
         if segment.len == self.sizer.size() {
             self.ready.push(FreeSegment::unused(segment));
         } else {
@@ -200,6 +203,8 @@ impl SegmentPool {
     pub(super) fn recycle(&mut self, segment: Segment, needed_until: u64) {
         self.is_awaited = false;
         let is_surplus = self.is_next_surplus();
+        // Its first use has written its blocks.
+        let segment = Segment { is_reserved: false, ..segment };
         self.ready.push(FreeSegment { segment, needed_until, is_surplus });
     }
 
@@ -317,11 +322,6 @@ impl SegmentPool {
         self.sizer.record_write(now, bytes);
     }
 
-    /// See [`SegmentSizer::expects_large_groups`].
-    pub(crate) fn expects_large_groups(&self) -> bool {
-        self.sizer.expects_large_groups()
-    }
-
     /// Reconsiders the segment size for a log with `sealed` sealed segments.
     pub(crate) fn update_size(&mut self, now: Duration, sealed: usize) {
         if self.is_awaited {
@@ -433,7 +433,7 @@ mod tests {
     fn filled(len: u64, spare: u64) -> SegmentPool {
         let path = std::path::PathBuf::from("/segment");
         let file = SimulatedDisk::new(1).open(&path, OpenMode::CreateLog).unwrap();
-        let segment = Segment { id: SegmentId(1), path, file, len };
+        let segment = Segment { id: SegmentId(1), path, file, len, is_reserved: false };
 
         let mut pool = SegmentPool::new(&Options::default(), len, Vec::new(), Duration::ZERO);
         pool.set_space(spare, false);

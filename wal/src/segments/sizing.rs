@@ -6,6 +6,7 @@
 //! | event | new size |
 //! |---|---|
 //! | two segments' worth is written within [`WINDOW`] | four times the current size, up to [`BUSY_SIZE_MAX`] |
+//! | the same within [`BURST_WINDOW`], on a disk that reserves zeros | sixteen times the current size, up to the same limit |
 //! | an append does not fit | the smallest size that fits it |
 //! | another [`FILES_PER_SIZE`] sealed segments accumulate | at least the next size, up to [`LONG_LOG_SIZE_MAX`] |
 //! | the log is nearly idle for [`SHRINK_AFTER`] | the smallest that the file count allows |
@@ -33,6 +34,8 @@ const BUSY_SIZE_MAX: u64 = 16 << 20;
 const LONG_LOG_SIZE_MAX: u64 = 64 << 20;
 /// The period over which written bytes are counted.
 const WINDOW: Duration = Duration::from_secs(5);
+/// A log that fills two segments in this time would fill two of the next size within a window.
+const BURST_WINDOW: Duration = Duration::from_millis(WINDOW.as_millis() as u64 / GROWTH);
 /// The log counts as idle while it writes at most `segment size / IDLE_DIVISOR` bytes per window,
 /// such as 1 MiB in 5 s with segments of 16 MiB. Growth needs 32 times as much, so a steady rate
 /// settles on one size.
@@ -51,12 +54,6 @@ const SPARE_DIVISOR: u64 = 32;
 /// The free segments of a busy log may take `spare disk space / BUSY_POOL_DIVISOR` bytes.
 const BUSY_POOL_DIVISOR: u64 = 8;
 
-/// From this length on, writing as many zeros takes about as long as a commit of the file system's
-/// journal, or longer.
-const LARGE_GROUP_LEN: u64 = 256 << 10;
-/// The average length of groups covers about this many of them.
-const AVERAGED_GROUPS: u64 = 4;
-
 /// The current segment size, and the size that the log is moving to.
 #[derive(Debug)]
 pub(super) struct SegmentSizer {
@@ -69,8 +66,8 @@ pub(super) struct SegmentSizer {
     is_required: bool,
     window_start: Duration,
     window_bytes: u64,
-    /// A moving average of the length of groups, in bytes.
-    group_len: u64,
+    /// Whether a new segment costs the same at any size, because it is not written.
+    can_reserve: bool,
     /// The last time at which the log was not idle.
     busy_at: Duration,
     /// No optional resize starts before this time.
@@ -93,7 +90,7 @@ impl SegmentSizer {
             is_required: false,
             window_start: now,
             window_bytes: 0,
-            group_len: 0,
+            can_reserve: false,
             busy_at: now,
             paused_until: now,
             spare: u64::MAX,
@@ -133,10 +130,9 @@ impl SegmentSizer {
         self.size / 2 > self.spare / SPARE_DIVISOR
     }
 
-    /// Whether the latest groups were large, or an append that needs larger segments is yet to be
-    /// written.
-    pub(super) fn expects_large_groups(&self) -> bool {
-        self.is_required || self.is_promised || self.group_len >= LARGE_GROUP_LEN
+    /// Records that the disk has reserved a segment without writing it.
+    pub(super) fn note_reserved(&mut self) {
+        self.can_reserve = true;
     }
 
     /// Counts a group of `bytes` that is written to the log.
@@ -146,7 +142,6 @@ impl SegmentSizer {
             self.window_bytes = 0;
         }
         self.window_bytes += bytes;
-        self.group_len = (self.group_len * (AVERAGED_GROUPS - 1) + bytes) / AVERAGED_GROUPS;
         // A write of at least an eighth of a segment is taken to be the append that needed this
         // size.
         self.is_promised &= bytes < self.size / GROWTH / 2;
@@ -192,7 +187,7 @@ impl SegmentSizer {
         } else if self.is_idle(now) {
             floor
         } else if is_fast {
-            self.max.min(BUSY_SIZE_MAX).min(self.size * GROWTH).max(self.size)
+            self.max.min(BUSY_SIZE_MAX).min(self.size * self.fast_growth(now)).max(self.size)
         } else {
             self.size
         };
@@ -207,6 +202,18 @@ impl SegmentSizer {
             self.target =
                 if is_too_large { fitting.unwrap_or(self.min) } else { self.target.min(self.size) };
         }
+    }
+
+    /// The factor by which the segments of a fast log grow. Appends can wait for each resize, so a
+    /// size is skipped if the present rate would outgrow that too.
+    fn fast_growth(&self, now: Duration) -> u64 {
+        let is_burst = if self.target > self.size {
+            self.target > self.size * GROWTH
+        } else {
+            now.saturating_sub(self.window_start) < BURST_WINDOW
+        };
+        let has_space = self.size * GROWTH * GROWTH <= self.spare / SPARE_DIVISOR;
+        if is_burst && self.can_reserve && has_space { GROWTH * GROWTH } else { GROWTH }
     }
 
     /// The first size, from the current one on, whose segments hold `len` bytes of records.
@@ -300,17 +307,24 @@ mod tests {
     }
 
     #[test]
-    fn a_few_small_groups_end_the_expectation_of_large_ones() {
-        let mut sizer = SegmentSizer::new(BOUNDS, BOUNDS.0, Duration::ZERO);
-        let mut expects_after = |count, len| {
-            for _ in 0..count {
-                sizer.record_write(Duration::ZERO, len);
+    fn a_burst_skips_a_size_only_if_segments_are_reserved_and_space_is_ample() {
+        for (can_reserve, millis, spare, expected) in [
+            (true, 100, u64::MAX, 4 << 20),
+            (false, 100, u64::MAX, 1 << 20),
+            (true, 2000, u64::MAX, 1 << 20),
+            (true, 100, 100 << 20, 1 << 20),
+        ] {
+            let mut sizer = SegmentSizer::new(BOUNDS, BOUNDS.0, Duration::ZERO);
+            sizer.can_reserve = can_reserve;
+            sizer.set_spare(spare);
+            sizer.record_write(Duration::from_millis(millis), 2 * BOUNDS.0);
+
+            // A resize that has begun keeps its target.
+            for now in [millis, millis + 2000].map(Duration::from_millis) {
+                sizer.update(now, 0);
+                assert_eq!(sizer.target(), expected, "{can_reserve}, {millis} ms, {spare} bytes");
             }
-            sizer.expects_large_groups()
-        };
-        assert!(!expects_after(1000, 64 << 10));
-        assert!(expects_after(4, 1 << 20));
-        assert!(!expects_after(8, 4 << 10));
+        }
     }
 
     #[test]

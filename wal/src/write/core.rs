@@ -46,6 +46,7 @@ use super::in_flight::{InFlightWrites, WriteKind};
 use super::pending::PendingGroups;
 use super::plan::Plan;
 use super::retry::RetryBudget;
+use super::zero_fill::ZeroFill;
 use crate::format::footer::Footer;
 use crate::format::frame::FLAG_CLOSED;
 use crate::format::group::{Group, GroupLocation, PendingGroup};
@@ -99,6 +100,7 @@ pub(crate) struct Core {
     fence: Fence,
     pending: PendingGroups,
     in_flight: InFlightWrites,
+    zeros: ZeroFill,
     retries: RetryBudget,
     /// The error that caused the last rewrite.
     write_error: Option<Error>,
@@ -131,6 +133,7 @@ impl Core {
             now,
             lsns: Progress { last, wanted: Lsn(0), durable: last, recorded },
             cursor: Cursor { offset: found.next_offset, chain: found.chain },
+            zeros: ZeroFill::new(&options, found.segments.active().segment.is_reserved),
             segments: found.segments,
             pool: SegmentPool::new(&options, found.segment_size, found.free, now),
             fence: found.fence,
@@ -232,13 +235,14 @@ impl Core {
 
     /// Whether [`release_buffers`](Self::release_buffers) would free memory.
     pub(crate) fn has_buffers(&self) -> bool {
-        !self.recent.is_empty() || !self.buffers.is_empty()
+        !self.recent.is_empty() || !self.buffers.is_empty() || self.zeros.has_buffer()
     }
 
     /// Frees the recent groups and the unused buffers.
     pub(crate) fn release_buffers(&mut self) {
         self.recent = RecentGroups::default();
         self.buffers = BufferPool::default();
+        self.zeros.release_buffer();
     }
 
     /// The space left for groups in the active segment, in bytes.
@@ -256,7 +260,7 @@ impl Core {
         self.counters.append_wait += time;
     }
 
-    /// Counts a new segment of `len` bytes.
+    /// Counts `len` bytes of zeros that are written to a segment.
     pub(crate) fn count_preallocation(&mut self, len: u64) {
         self.counters.preallocated_bytes += len;
     }
@@ -421,6 +425,9 @@ impl Core {
         if let Some(footer) = self.footer() {
             return Some(footer);
         }
+        if let Some(zeros) = self.next_zeros() {
+            return Some(zeros);
+        }
 
         // If the next group starts a segment, this call returns the header, and the group stays
         // queued.
@@ -435,6 +442,19 @@ impl Core {
         }
         self.commit_delay.submitted(group.count);
         Some(self.submit_group(group, 0))
+    }
+
+    /// The write of the [zeros](super::zero_fill) that must precede the next group, if any.
+    fn next_zeros(&mut self) -> Option<DurableWrite> {
+        let next = self.pending.front().filter(|group| !group.new_segment)?;
+        let room = self.cursor.offset..self.segments.active().groups_end();
+        let (offset, bytes) = self.zeros.before_group(room, next.len() as u64)?;
+        assert!(self.is_active_usable(), "no zeros follow a suspect, failed or truncated tail");
+        assert!(offset >= self.cursor.offset, "zeros replace no group");
+
+        self.count_preallocation(bytes.len() as u64);
+        let id = self.in_flight.push(WriteKind::Zeros, bytes.len(), self.now);
+        Some(DurableWrite { id, file: self.segments.active().segment.file.clone(), offset, bytes })
     }
 
     /// The reason to submit the next group now, if there is one.
@@ -466,10 +486,12 @@ impl Core {
 
     /// Whether any further write may start. Recovery relies on a segment's header being durable
     /// before anything else is written to it, and on the previous footer coming before any record.
+    /// Zeros that are in flight could land on top of a later group.
     fn may_submit(&self) -> bool {
         self.is_running()
             && !self.in_flight.has_header()
             && !self.in_flight.has_footer()
+            && (!self.in_flight.has_zeros() || canary!("wal/group-overtakes-zeros"))
             && self.in_flight.len() < self.tuner.depth_max()
     }
 
@@ -543,6 +565,7 @@ impl Core {
 
     fn submit_header(&mut self, header: SegmentHeader) -> DurableWrite {
         self.cursor.offset = GROUPS_START;
+        self.zeros.begin_segment(self.segments.active().segment.is_reserved);
         // This header is the fence, so it can no longer be deferred. It stays needed until the
         // write is durable.
         self.fence = Fence { is_needed: self.fence.is_needed, ..Fence::default() };
@@ -581,6 +604,7 @@ impl Core {
             return;
         }
 
+        let is_zeros = write.is_zeros();
         let is_ignored = canary!("wal/sync-error-ignored");
         let error = result.err().filter(|_| !is_ignored);
         write.complete(error.is_none());
@@ -595,9 +619,12 @@ impl Core {
             Some(_) => {}
         }
         let (bytes, records) = self.advance_durable();
-        self.tuner.completed(self.now, took, bytes, records);
-        if self.in_flight.is_empty() {
-            self.commit_delay.completed(self.now, took, records, self.pending.record_count());
+        // The time of a slice of zeros says nothing about that of a group.
+        if !is_zeros {
+            self.tuner.completed(self.now, took, bytes, records);
+            if self.in_flight.is_empty() {
+                self.commit_delay.completed(self.now, took, records, self.pending.record_count());
+            }
         }
         // The rewrite waits for the result of every write. An earlier group that is still in flight
         // may fail too, and the new header must name the first one that did.
@@ -615,11 +642,14 @@ impl Core {
         let mut bytes = 0;
         let mut records = 0_u32;
         while let Some(kind) = self.in_flight.pop_durable() {
-            // The only other write here is a segment header, because `completed` removes footers.
-            let WriteKind::Group(group) = kind else {
-                self.fence.is_needed = false;
-                self.segments.header_written();
-                continue;
+            let group = match kind {
+                WriteKind::Group(group) => group,
+                WriteKind::SegmentHeader => {
+                    self.fence.is_needed = false;
+                    self.segments.header_written();
+                    continue;
+                }
+                WriteKind::Zeros | WriteKind::Footer => continue,
             };
             bytes += group.records_len();
             records = records.saturating_add(group.header.count);
@@ -647,6 +677,7 @@ impl Core {
         );
 
         self.segments.write_failed(failed.first().map(|group| group.header.first));
+        self.zeros.write_failed();
         // The file was removed or replaced, together with its acknowledged records. Continuing in
         // another segment would leave a gap in the log.
         let has_vanished = matches!(error, Error::Vanished { .. });

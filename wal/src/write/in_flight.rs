@@ -16,6 +16,8 @@ pub(super) enum WriteKind {
     SegmentHeader,
     /// The footer of an earlier segment, or the closing footer of the active one.
     Footer,
+    /// [Zeros](super::zero_fill) where the next groups will go.
+    Zeros,
     Group(Group),
 }
 
@@ -42,10 +44,14 @@ impl Write {
         matches!(self.kind, WriteKind::Footer)
     }
 
+    pub(super) fn is_zeros(&self) -> bool {
+        matches!(self.kind, WriteKind::Zeros)
+    }
+
     pub(super) fn group(&self) -> Option<&Group> {
         match &self.kind {
             WriteKind::Group(group) => Some(group),
-            WriteKind::SegmentHeader | WriteKind::Footer => None,
+            WriteKind::SegmentHeader | WriteKind::Footer | WriteKind::Zeros => None,
         }
     }
 
@@ -87,6 +93,11 @@ impl InFlightWrites {
     /// Whether a footer is being written. It is then the only write.
     pub(super) fn has_footer(&self) -> bool {
         self.writes.front().is_some_and(Write::is_footer)
+    }
+
+    /// Whether zeros are being written. They are then the last write.
+    pub(super) fn has_zeros(&self) -> bool {
+        self.writes.back().is_some_and(Write::is_zeros)
     }
 
     /// Whether the disk has yet to report on some write.

@@ -8,6 +8,7 @@
 //! | `plan` | the group and the segment that each record will go to |
 //! | `pending` | accepted groups that have not been submitted |
 //! | `in_flight` | submitted writes |
+//! | `zero_fill` | the zeros that are written ahead of small groups |
 //! | `retry` | the limit on repeating failed writes |
 //! | `cache` | durable groups that stay in memory for readers |
 //! | `depth_tuner`, `commit_delay` | when to submit the next group |
@@ -21,6 +22,7 @@ mod in_flight;
 mod pending;
 mod plan;
 mod retry;
+mod zero_fill;
 
 pub(crate) use self::core::Core;
 pub(crate) use append::{Append, AppendLimits, Atomicity, FramedRecords, Refused};

@@ -10,14 +10,16 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use strandline_disk::ALIGNMENT_MAX;
+
 use super::append::{Append, total_len};
 use super::cache::BufferPool;
 use super::plan::{Placement, Plan};
 use crate::Lsn;
 use crate::format::group::{FramedRecord, Group, PendingGroup};
 
-/// The initial capacity of a newly allocated group buffer, in bytes.
-const BUFFER_CAPACITY: usize = 32 << 10;
+/// The largest initial capacity of a newly allocated group buffer, in bytes.
+const BUFFER_CAPACITY_MAX: usize = 32 << 10;
 
 /// The queue of groups that wait for the disk.
 pub(super) struct PendingGroups {
@@ -27,12 +29,15 @@ pub(super) struct PendingGroups {
     filling: Option<PendingGroup>,
     /// The size of all waiting records, in bytes.
     size: usize,
+    /// The capacity of a new buffer, which follows the length of the last group. All of a buffer is
+    /// cleared when it is allocated, and stays in memory while its group is cached.
+    buffer_capacity: usize,
     plan: Plan,
 }
 
 impl PendingGroups {
     pub(super) fn new(plan: Plan) -> Self {
-        Self { full: VecDeque::new(), filling: None, size: 0, plan }
+        Self { full: VecDeque::new(), filling: None, size: 0, buffer_capacity: ALIGNMENT_MAX, plan }
     }
 
     pub(super) fn size(&self) -> usize {
@@ -108,7 +113,7 @@ impl PendingGroups {
         }
         let filling = self.filling.get_or_insert_with(|| {
             let new_segment = placement == Placement::NewSegment;
-            PendingGroup::new(buffers.take(BUFFER_CAPACITY), lsn, new_segment)
+            PendingGroup::new(buffers.take(self.buffer_capacity), lsn, new_segment)
         });
         for record in records {
             filling.push(record);
@@ -146,6 +151,7 @@ impl PendingGroups {
     pub(super) fn pop(&mut self) -> Option<PendingGroup> {
         let group = self.full.pop_front()?;
         self.size -= group.records_len();
+        self.buffer_capacity = group.len().next_multiple_of(ALIGNMENT_MAX).min(BUFFER_CAPACITY_MAX);
         Some(group)
     }
 
@@ -178,4 +184,24 @@ impl PendingGroups {
 
 fn segments_to_place(plan: &mut Plan, len: usize) -> Option<usize> {
     plan.fits(len).then(|| usize::from(plan.place(len) == Placement::NewSegment))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Options, Wal};
+    use strandline_disk::SimulatedDisk;
+
+    /// Regression: each group of 4 KiB took 36 KiB, so the cache took nine times its limit.
+    #[test]
+    fn a_small_group_has_a_small_buffer() {
+        let options = Options { background: false, ..Options::default() };
+        let (wal, _) = Wal::open(SimulatedDisk::new(1), "/log".as_ref(), options).unwrap();
+        for _ in 0..3 {
+            let lsn = wal.append(&[7; 100]).unwrap();
+            wal.wait(lsn).unwrap();
+
+            let group = wal.shared.lock().core.recent_group(lsn).cloned().unwrap();
+            assert_eq!(group.bytes.capacity(), group.memory());
+        }
+    }
 }

@@ -7,7 +7,7 @@
 use crate::Lsn;
 use crate::format::group::Group;
 
-/// How many consecutive headers and markers may fail.
+/// How many consecutive writes without records may fail.
 const METADATA_FAILURES_MAX: u32 = 2;
 
 /// The recent write failures. A group with records is rewritten only once.
@@ -25,7 +25,7 @@ impl RetryBudget {
     }
 
     /// Records a failure that affected the groups `failed`. The list is empty if only a segment
-    /// header or a marker has failed. Returns whether another attempt is allowed.
+    /// header, a marker or zeros have failed. Returns whether another attempt is allowed.
     pub(super) fn try_again(&mut self, failed: &[Group]) -> bool {
         self.metadata_failures = if failed.is_empty() { self.metadata_failures + 1 } else { 0 };
         let is_repeated = failed.first().is_some_and(|group| group.header.first <= self.rewritten);

@@ -53,6 +53,8 @@ impl Family {
         disk.set_stepped(matches!(self, Family::Ring | Family::RingOfSmallSectors));
         let is_small = matches!(self, Family::RingOfSmallSectors | Family::Buffered);
         disk.set_alignment(if is_small { 512 } else { 4096 });
+        // Only a file system with direct I/O reserves zeros, and not every one.
+        disk.set_reserves_zeros(self != Family::Buffered && !seed.is_multiple_of(4));
 
         // 1 allows one write in flight, and 0 leaves the limit to the disk.
         let depth_max = usize::from(matches!(self, Family::Single | Family::Buffered));

@@ -12,7 +12,7 @@ use std::mem::ManuallyDrop;
 
 use strandline_wal::{Follower, WATERMARK_FILE};
 
-use super::model::Family;
+use super::model::{Family, resizing};
 use super::small_log::{self, End};
 use super::*;
 
@@ -37,6 +37,30 @@ pub(crate) fn orphaned_writes(seed: u64) {
         wal = open(&disk, small());
     }
     assert_eq!(DATA.read(&wal, recovered + 1).unwrap(), recovered + 12);
+}
+
+/// A record that needs larger segments than the smallest, and then small ones.
+pub(crate) const GROWING: Series =
+    Series(|lsn| numbered(lsn, if lsn == 1 { 100_000 } else { 300 }));
+
+/// Writes small groups into reserved segments, on a disk that completes writes in any order.
+pub(crate) fn reordered_zeros(seed: u64) {
+    let mut random = Random::new(seed);
+    let (disk, wal) = create(seed, resizing(small()));
+    disk.set_reserves_zeros(true);
+    GROWING.write(&wal, 1);
+
+    disk.set_stepped(true);
+    for _ in 0..100 {
+        GROWING.append(&wal, 1).and_then(|_| wal.pump()).unwrap();
+        for _ in 0..random.index(3) {
+            disk.complete_one();
+        }
+    }
+    wal.sync().unwrap();
+
+    disk.power_cut();
+    assert_eq!(GROWING.read(&open(&disk, resizing(small())), 1).unwrap(), 101);
 }
 
 /// Flips one bit in the active segment, and returns whether the corruption was reported.

@@ -6,5 +6,6 @@ mod failed_write_persisted;
 mod failing_sync;
 mod recovery_cost;
 mod regressions;
+mod reserved_segments;
 mod resume;
 mod simulation;

@@ -46,21 +46,27 @@ fn a_seed_is_deterministic() {
 /// Runs the same workload repeatedly, moving the fault one operation further each time.
 #[test]
 fn every_fault_at_every_operation_of_a_workload() {
-    every_fault_at_every_operation(false, stride(67, 13));
+    every_fault_at_every_operation(false, false, stride(67, 13));
 }
 
 #[test]
 fn every_fault_at_every_operation_of_a_resizing_workload() {
-    every_fault_at_every_operation(true, stride(211, 41));
+    every_fault_at_every_operation(true, false, stride(211, 41));
 }
 
-fn every_fault_at_every_operation(is_resizing: bool, step: usize) {
+#[test]
+fn every_fault_at_every_operation_of_a_workload_with_reserved_segments() {
+    every_fault_at_every_operation(true, true, stride(211, 41));
+}
+
+fn every_fault_at_every_operation(is_resizing: bool, reserves_zeros: bool, step: usize) {
     for survival in [Survival::NOTHING, Survival::of(500)] {
         let _case = Case(format!("{survival:?}"));
         at_every_operation(&Fault::ALL, step, |injection| {
             let mut workload = Workload::new(5, Some(Family::Threads), is_resizing);
             let disk = workload.disk.clone();
             disk.set_survival(survival);
+            disk.set_reserves_zeros(reserves_zeros);
 
             let ended = injection.run(&disk, || workload.work(240));
             if injection.was_reached() {

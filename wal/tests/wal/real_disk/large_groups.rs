@@ -10,7 +10,6 @@ fn a_log_of_large_groups_writes_few_zeros_and_is_recovered() {
     let probe = disk.open(&dir.path().join("probe"), OpenMode::CreateLog).unwrap();
     let can_reserve = probe.reserve_zeros(4096).unwrap();
 
-    // A worker would write markers at any time, and those count as small groups.
     let options = Options { background: false, ..Options::default() };
     let open = || Wal::open(disk.clone(), &dir.path().join("log"), options.clone());
 
@@ -18,9 +17,11 @@ fn a_log_of_large_groups_writes_few_zeros_and_is_recovered() {
     for number in 1..=COUNT {
         wal.append(&vec![number; 1 << 20]).and_then(|lsn| wal.wait(lsn)).unwrap();
     }
+    assert_eq!(wal.stats().preallocated_bytes < 1 << 20, can_reserve);
+
+    // Zeros precede this group.
     wal.append(b"small").unwrap();
     wal.close().unwrap();
-    assert_eq!(wal.stats().preallocated_bytes < 2 << 20, can_reserve);
 
     let (wal, recovery) = open().unwrap();
     assert!(matches!(recovery.tail, Tail::Clean), "{recovery:?}");
