@@ -11,9 +11,8 @@
 //! compactions and file removal run in bounded slices inside [`work`](Tree::work), on whichever
 //! thread calls it.
 //!
-//! Readers take no lock to find the current `State`, which is replaced as a whole through an atomic
-//! pointer. An entry that only adds cells to the active memtable becomes visible when `applied`
-//! reaches its index. Any other entry replaces the state, and becomes visible with it.
+//! The memtables and tables of one moment are a `State`. `current.rs` says how an entry becomes
+//! visible in it.
 //!
 //! Any number of threads may [insert](Tree::insert_into) the rows of entries that are not applied
 //! yet. Once the active memtable is full, they insert into the *next* memtable. That becomes the
@@ -21,7 +20,7 @@
 //!
 //! Lock order: the gate of `compactions`, the directory (`Storage::lock_for_changes`), the locks of
 //! `flushes` and the other locks of `compactions`, `applier`, `next_memtable`, `manifest`,
-//! `replacing`, and last the lists, under which no other lock is taken.
+//! the lock of `current`, and last the lists, under which no other lock is taken.
 //!
 //! A *generation* counts the readers that began during one span of entries. It tells the memtable
 //! which old versions no reader needs any more (see `memtable/mod.rs`).
@@ -31,7 +30,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, Weak};
 
-use arc_swap::{ArcSwap, Guard};
+use arc_swap::Guard;
 use strandline_disk::Disk;
 
 use crate::compaction::flush::{Ingested, Sealed};
@@ -45,6 +44,7 @@ use crate::memtable::{Generation, Memtable};
 use crate::table::{
     BlockCache, ReadMode, Table, TableId, TableMeta, TableOptions, Tuning, or_missing,
 };
+use crate::tree::current::Current;
 use crate::tree::scrub::Scrub;
 use crate::tree::view::State;
 use crate::tree::work::WORKERS_DEFAULT;
@@ -69,8 +69,8 @@ use crate::{Batch, Index, KeyspaceId, Op, OpKind, Options, Range, Result, Stats,
 const MEMTABLE_SIZE_SMALL: usize = 32 << 20;
 const STORED_PER_MEMTABLE: u64 = 8;
 
-/// A memtable is sealed when it has this many range tombstones. Each range deletion copies the
-/// set's list of chunks, which has one pointer for about 100 tombstones, so its cost grows with
+/// A memtable is sealed when the state has this many range tombstones for it. Each new state copies
+/// the set's list of chunks, which has one pointer for about 100 tombstones, so its cost grows with
 /// their number.
 const RANGE_TOMBSTONES_MAX: usize = 16 << 10;
 
@@ -93,12 +93,8 @@ pub struct Tree {
     pub(crate) cache: Arc<BlockCache>,
     /// This tree's part of the memory budget, if there is one.
     share: Option<MemtableShare>,
-    /// The current memtables and tables.
-    state: ArcSwap<State>,
-    /// Held while the state is replaced. Readers do not take it.
-    replacing: Mutex<()>,
-    /// The index of the last applied entry. Newer cells are invisible.
-    pub(crate) applied: AtomicU64,
+    /// The current memtables and tables, and the applied index.
+    pub(super) current: Current,
     /// Held while an entry is applied. Its value is the number of the current generation of
     /// readers.
     pub(crate) applier: Mutex<usize>,
@@ -293,9 +289,7 @@ impl Tree {
             options,
             cache,
             share,
-            state: ArcSwap::from_pointee(state),
-            replacing: Mutex::default(),
-            applied: AtomicU64::new(flushed.0),
+            current: Current::new(state),
             applier: Mutex::default(),
             next_memtable: Mutex::default(),
             counters: Mutex::new(Stats { manifest: manifest.number(), ..Stats::default() }),
@@ -381,7 +375,7 @@ impl Tree {
 
     /// Returns the index of the last applied entry.
     pub fn applied(&self) -> Index {
-        Index(self.applied.load(Ordering::Acquire))
+        self.current.applied()
     }
 
     /// Applies the writes of the entry at `index` atomically. Writes to a keyspace that does not
@@ -469,8 +463,7 @@ impl Tree {
     /// Makes the entry at `index` visible, and starts a new generation if one is due.
     fn advance(&self, state: &State, index: Index, generation: &mut usize) {
         debug_assert!(index >= state.last_sealed(), "no entry is added to a sealed memtable");
-        // `Release` makes the rows of the entry visible to every reader that sees its index.
-        self.applied.store(index.0, Ordering::Release);
+        self.current.set_applied(index);
 
         let generation_len = (self.options.memtable_size / GENERATIONS_PER_MEMTABLE).max(1);
         let due = state.active.size() / generation_len;
@@ -500,14 +493,19 @@ impl Tree {
         state.dead_ranges.invalidate(index, ops.clone());
         let ops = ops.filter(|op| state.keyspaces.is_live(op.keyspace));
         if ops.clone().any(|op| matches!(op.kind, OpKind::DeleteRange { .. })) {
-            self.apply_with_ranges(index, ops);
+            self.apply_with_ranges(&state.active, index, ops);
         } else {
             state.active.insert(index, ops);
         }
     }
 
     /// Applies a batch with range deletions.
-    fn apply_with_ranges<'b>(&self, index: Index, ops: impl Iterator<Item = Op<'b>> + Clone) {
+    fn apply_with_ranges<'b>(
+        &self,
+        memtable: &Memtable,
+        index: Index,
+        ops: impl Iterator<Item = Op<'b>> + Clone,
+    ) {
         // All cells of an entry have the same index, so a range tombstone cannot hide the writes
         // that precede it in the same batch. Those writes are left out instead. To find them, a
         // temporary set of tombstones uses positions in the batch in place of indexes.
@@ -525,17 +523,14 @@ impl Tree {
             let kept = positioned().filter(|(position, op)| {
                 !by_position.hides(&full_key(op.keyspace, op.key), *position)
             });
-            self.state().active.insert(index, kept.map(|(_, op)| op));
+            memtable.insert(index, kept.map(|(_, op)| op));
             ranges.extend(by_position.iter().map(|deletion| deletion.range.clone()));
         }
 
-        // The rows are inserted first, because replacing the state makes the whole entry visible.
-        self.replace_state(|state| {
-            for range in ranges {
-                state.delete_range(range, index);
-            }
-            state.applied_min = index;
-        });
+        // The rows are inserted first, because the tombstones may make the whole entry visible.
+        let tombstones = ranges.into_iter().map(|range| RangeTombstone { range, index });
+        let charge = |tombstone: &RangeTombstone| memtable.charge(tombstone.size());
+        self.current.add_tombstones(tombstones.inspect(charge));
     }
 
     /// Returns whether the active memtable is large enough to be sealed.
@@ -655,7 +650,7 @@ impl Tree {
 
     /// Returns a consistent snapshot of everything applied so far.
     pub fn view(&self) -> View {
-        let (state, applied) = self.state_and_applied();
+        let (state, applied) = self.current.for_reading();
         View::new(state, applied)
     }
 
@@ -665,7 +660,7 @@ impl Tree {
     ///
     /// If a table is corrupt or cannot be read.
     pub fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
-        let (state, applied) = self.state_and_applied();
+        let (state, applied) = self.current.for_reading();
         state.get(keyspace, key, applied)
     }
 
@@ -735,52 +730,20 @@ impl Tree {
         self.is_compaction_corrupt.load(Ordering::Relaxed)
     }
 
-    /// Returns the current state.
+    /// Returns the current state, which may lack the latest range tombstones.
     pub(crate) fn state(&self) -> Guard<Arc<State>> {
-        let state = self.state.load();
-        // The thread that published this state may not have advanced `applied` yet. This thread
-        // does it instead of waiting, so that no reader sees an entry's changes with an earlier
-        // index.
-        if self.applied() < state.applied_min {
-            self.applied.fetch_max(state.applied_min.0, Ordering::AcqRel);
-        }
-        state
-    }
-
-    /// Returns the state and the applied index of one moment.
-    fn state_and_applied(&self) -> (Guard<Arc<State>>, Index) {
-        let mut state = self.state();
-        loop {
-            // The state is loaded before and after the index. If it was replaced in between, the
-            // index may cover entries that went to a memtable which the old state lacks.
-            let applied = self.applied();
-            let current = self.state();
-            if Arc::ptr_eq(&state, &current) {
-                return (state, applied);
-            }
-            state = current;
-        }
+        self.current.state()
     }
 
     /// Replaces the state with a modified copy, and advances `applied` to its `applied_min`.
     pub(crate) fn replace_state<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let replacing = self.replacing.lock().expect(STATE_LOCK);
-        let mut changed = State::clone(&self.state.load());
-        let answer = change(&mut changed);
-        if let Some(tuning) = &self.storage.options.tuning {
-            tuning.set_catalogue(&changed.keyspaces);
-        }
-
-        // The state is published before the index. Otherwise a reader could combine the new index
-        // with the old state, and see only a part of the entry.
-        let applied_min = changed.applied_min;
-        let old = self.state.swap(Arc::new(changed));
-        self.applied.fetch_max(applied_min.0, Ordering::AcqRel);
-
-        // Free the old state after releasing the lock.
-        drop(replacing);
-        drop(old);
-        answer
+        self.current.replace(|state| {
+            let answer = change(state);
+            if let Some(tuning) = &self.storage.options.tuning {
+                tuning.set_catalogue(&state.keyspaces);
+            }
+            answer
+        })
     }
 
     /// Locks the manifest.

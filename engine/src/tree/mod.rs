@@ -2,7 +2,7 @@
 //!
 //! The tree has no log and no threads. `Engine` adds both.
 //!
-//! - [`lsm`] holds the state and applies batches, and `ingest` adds whole tables.
+//! - [`lsm`] applies batches, `current` publishes them to readers, and `ingest` adds whole tables.
 //! - [`work`] runs flushes and compactions, and `reclaim` decides when to flush early.
 //! - [`view`], [`scan`] and [`visible`] serve reads, with help from `dead_ranges`.
 //! - [`multi_get`] keeps the disk reads of many lookups in flight together.
@@ -10,6 +10,7 @@
 //! - [`scrub`] looks for latent corruption, and [`verify`] checks every file at once.
 //! - `salvage` lists the keys around corrupt blocks and missing tables.
 
+mod current;
 mod dead_ranges;
 mod estimate;
 pub(crate) mod ingest;

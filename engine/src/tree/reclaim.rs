@@ -22,7 +22,7 @@ impl Tree {
     /// Estimates whether the active memtable has many tombstones or deletes or replaces many
     /// bytes. This takes a few hundred lookups, searches table indexes, and reads no value file.
     pub(crate) fn is_flush_worthwhile(&self) -> bool {
-        let state = self.state();
+        let (state, _) = self.current.for_reading();
         // On a full disk, any write is worth flushing, because deletions free space and the flush
         // lets the WAL be trimmed. This stops at twice the trigger of level 0. If compaction lacks
         // the space to merge the tiny tables, more of them would stall writes.

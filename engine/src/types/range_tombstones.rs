@@ -136,13 +136,15 @@ impl RangeTombstones {
         let is_short = self.chunks.get(first).is_some_and(|chunk| chunk.len() < CHUNK_LEN_MAX / 4);
         let touched = self.chunks.partition_point(|chunk| chunk[0].range.start < *end);
         let last = touched.max(first + 1 + usize::from(is_short)).min(count);
-        let taken = self.chunks.drain(first..last);
-        let len: usize = taken.as_slice().iter().map(|chunk| chunk.len()).sum();
-        let mut run = Chunk::with_capacity(len + ADDED_MAX);
-        for chunk in taken {
+        let mut run = Chunk::new();
+        for chunk in self.chunks.drain(first..last) {
             match Arc::try_unwrap(chunk) {
+                Ok(own) if run.is_empty() => run = own,
                 Ok(mut own) => run.append(&mut own),
-                Err(shared) => run.extend_from_slice(&shared),
+                Err(shared) => {
+                    run.reserve(shared.len() + ADDED_MAX);
+                    run.extend_from_slice(&shared);
+                }
             }
         }
 

@@ -184,3 +184,45 @@ fn dropped_keyspaces_give_back_the_space_of_shared_tables() {
     assert!(stats.stored_bytes() < 1000 && stats.range_tombstones == 0, "{stats:?}");
     store.check();
 }
+
+/// Applies the deletion of one key as a range, and returns whether that has replaced the state.
+fn replaces_state(tree: &Tree, number: u64) -> bool {
+    let mut batch = Batch::new();
+    batch.delete_range(KEYSPACE, &Range::half_open(&key(number), Some(&key(number + 1)))).unwrap();
+
+    let before = Arc::clone(&tree.state());
+    tree.apply(Index(tree.applied().0 + 1), &batch);
+    !Arc::ptr_eq(&before, &tree.state())
+}
+
+fn in_memory() -> Tree {
+    let tree = Tree::open(SimulatedDisk::new(1), Path::new(DIR), Options::default()).unwrap();
+    let mut batch = Batch::new();
+    for number in 0..KEYS {
+        batch.put(KEYSPACE, &key(number), b"").unwrap();
+    }
+    tree.apply(Index(1), &batch);
+    tree
+}
+
+#[test]
+fn range_deletions_rarely_replace_the_state_unless_they_are_read() {
+    let tree = in_memory();
+    let before = tree.view();
+    assert!((0..1500).filter(|number| replaces_state(&tree, *number)).count() < 10);
+
+    assert_eq!(collect(&tree.view(), KEYSPACE, &Range::all()).unwrap().len(), 500);
+    assert_eq!(collect(&before, KEYSPACE, &Range::all()).unwrap().len(), 2000);
+    assert!((1500..1600).all(|number| replaces_state(&tree, number)), "readers would wait");
+}
+
+#[test]
+fn a_range_deletion_that_nobody_has_read_is_flushed_with_its_memtable() {
+    let tree = in_memory();
+    assert!(!replaces_state(&tree, 7));
+
+    tree.seal(Vec::new());
+    assert_eq!(tree.state().sealed[0].range_tombstones.len(), 1);
+    assert!(tree.state().range_tombstones.is_empty());
+    assert!(tree.get(KEYSPACE, &key(7)).unwrap().is_none());
+}
