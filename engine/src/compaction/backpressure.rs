@@ -113,25 +113,7 @@ pub(crate) fn pressure(
     options: &Options,
 ) -> (u32, ThrottleCause) {
     let memtable_size = memtable_size as u64;
-    let sealed_max = options.sealed_max as u64;
-    // With the default `sealed_max` of 4, this rises from 2 full memtables to 5.
-    let mut of_memtables = ramp(
-        backlog.memtable_bytes,
-        memtable_size.saturating_mul(2).min(memtable_size.saturating_mul(sealed_max + 1) * 3 / 4),
-        memtable_size.saturating_mul(sealed_max + 1),
-    );
-    // Frequent checkpoints can leave many small sealed memtables, so their number is limited too.
-    if backlog.sealed as u64 > 2 * sealed_max {
-        of_memtables = PRESSURE_MAX;
-    }
-
-    // The unit is a thousandth of a run. This rises from `1.5 * level_0_trigger` runs to
-    // `level_0_max`, which by default is from 6 to 24.
-    let of_level_0 = ramp(
-        backlog.level_0,
-        1500 * options.level_0_trigger as u64,
-        (options.level_0_max as u64).saturating_mul(1000),
-    );
+    let [of_memtables, of_level_0] = of_stalling_causes(backlog, memtable_size, options);
 
     let obsolete = |percent: u64| {
         let share = backlog.tables.live() / 100 * percent;
@@ -152,6 +134,37 @@ pub(crate) fn pressure(
         (of_tombstones.min(SOFT_PRESSURE_MAX), ThrottleCause::RangeTombstones),
     ];
     causes.into_iter().max_by_key(|(pressure, _)| *pressure).expect("there are causes")
+}
+
+/// Returns whether the [`pressure`] is [`PRESSURE_MAX`]. It needs only the figures of the memtables
+/// and of level 0, because the pressure of every other cause has a lower limit.
+pub(crate) fn stalls(backlog: &Backlog, memtable_size: usize, options: &Options) -> bool {
+    const { assert!(GARBAGE_PRESSURE_MAX < PRESSURE_MAX && SOFT_PRESSURE_MAX < PRESSURE_MAX) };
+    of_stalling_causes(backlog, memtable_size as u64, options).contains(&PRESSURE_MAX)
+}
+
+/// Returns the pressures from the memtables and from level 0.
+fn of_stalling_causes(backlog: &Backlog, memtable_size: u64, options: &Options) -> [u32; 2] {
+    let sealed_max = options.sealed_max as u64;
+    // With the default `sealed_max` of 4, this rises from 2 full memtables to 5.
+    let mut of_memtables = ramp(
+        backlog.memtable_bytes,
+        memtable_size.saturating_mul(2).min(memtable_size.saturating_mul(sealed_max + 1) * 3 / 4),
+        memtable_size.saturating_mul(sealed_max + 1),
+    );
+    // Frequent checkpoints can leave many small sealed memtables, so their number is limited too.
+    if backlog.sealed as u64 > 2 * sealed_max {
+        of_memtables = PRESSURE_MAX;
+    }
+
+    // The unit is a thousandth of a run. This rises from `1.5 * level_0_trigger` runs to
+    // `level_0_max`, which by default is from 6 to 24.
+    let of_level_0 = ramp(
+        backlog.level_0,
+        1500 * options.level_0_trigger as u64,
+        (options.level_0_max as u64).saturating_mul(1000),
+    );
+    [of_memtables, of_level_0]
 }
 
 /// Returns the pressure from garbage in value files. It starts at the amount from which they are

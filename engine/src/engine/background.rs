@@ -29,7 +29,7 @@ use strandline_wal::{Lsn, Wal};
 use super::commit::Committer;
 use super::scrub::{ScrubRate, Scrubber};
 use super::throttle::Throttle;
-use crate::compaction::backpressure::{self, PRESSURE_MAX, WRITE_AMPLIFICATION};
+use crate::compaction::backpressure::{self, WRITE_AMPLIFICATION};
 use crate::compaction::speed::{SIZE_RATIO_MAX, WINDOW};
 use crate::engine::log_hold::LogHolds;
 use crate::manifest::LEVELS;
@@ -697,12 +697,13 @@ impl Background {
     /// happens only if writers outrun the throttle.
     pub(crate) fn admit(&self, throttle: &Throttle) -> Result<()> {
         self.end_rest();
-        let (pressure, _) = self.tree.pressure();
+        let is_stalled = self.tree.stalled();
         // Without jobs, a pause would not shrink the backlog, so the writer runs a slice instead.
-        if pressure >= HELP_FROM && !self.has_jobs() && self.flush()? == Worked::Idle {
+        if !self.has_jobs() && self.tree.pressure().0 >= HELP_FROM && self.flush()? == Worked::Idle
+        {
             self.compact()?;
         }
-        if pressure < PRESSURE_MAX {
+        if !is_stalled {
             return Ok(());
         }
 

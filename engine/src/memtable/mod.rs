@@ -51,7 +51,7 @@ use strandline_disk::canary;
 
 use crate::table::hash;
 use crate::types::cursor::Cursor;
-use crate::types::key::{Cell, CellKind, Found, FullRange, common_prefix_len, write_full_key};
+use crate::types::key::{Cell, CellKind, Found, FullRange, common_prefix_len, with_full_key};
 use crate::{BATCH_LEN_MAX, Index, Op, OpKind, Result, Value};
 use cells::{Chunk, NewCell, SearchKey};
 use filter::Filter;
@@ -65,8 +65,6 @@ pub(crate) const CELL_OVERHEAD: usize = 112;
 /// A value of up to this many bytes is copied into its leaf. A longer one is in a *chunk*, a buffer
 /// that it shares with other values of its entry.
 const SMALL_LEN_MAX: usize = 64;
-/// Most keys fit into a buffer of this many bytes.
-const KEY_CAPACITY: usize = 128;
 /// Only a chunk with one value is longer than this, because each value keeps its chunk alive.
 const CHUNK_LEN_MAX: usize = 16 << 10;
 
@@ -252,13 +250,11 @@ impl Memtable {
         let mut size = self.puts.add(index, ops.iter().filter(|op| op.kind != OpKind::Delete));
         size += self.deletes.add(index, ops.iter().filter(|op| op.kind == OpKind::Delete));
 
-        let key = &mut Vec::with_capacity(KEY_CAPACITY);
         let mut rest = ops;
         while !rest.is_empty() {
             let (packed, chunk) = pack(&mut rest);
             let mut offset = 0;
             for op in packed {
-                write_full_key(key, op.keyspace, op.key);
                 let kind = if op.kind == OpKind::Delete { CellKind::Delete } else { CellKind::Put };
                 let value = value_of(op);
                 let chunk = chunk.as_ref().filter(|_| chunked_len(op) > 0);
@@ -266,12 +262,15 @@ impl Memtable {
                     chunk.map(|chunk| (chunk, u16::try_from(offset).expect("a chunk is short")));
                 offset += chunked_len(op);
 
-                self.insert_cell(&NewCell { key, index, kind, value, chunk });
+                let key_len = with_full_key(op.keyspace, op.key, |key| {
+                    self.insert_cell(&NewCell { key, index, kind, value, chunk });
+                    key.len()
+                });
 
                 // A quarter is added for the unused capacity of buffers. The size is not reduced
                 // when a cell is dropped later, because it also bounds the log that a restart must
                 // replay.
-                let len = key.len() + value.len();
+                let len = key_len + value.len();
                 size += len + len / 4 + CELL_OVERHEAD;
             }
         }

@@ -157,10 +157,10 @@ impl Batch {
         }
         let key_len = u32::try_from(key.len()).expect("bounded by KEY_LEN_MAX");
         let value_len = u32::try_from(value.len()).expect("bounded by VALUE_LEN_MAX");
-        self.bytes.push(tag);
-        self.bytes.extend_from_slice(&keyspace.0.to_le_bytes());
-        self.bytes.extend_from_slice(&key_len.to_le_bytes());
-        self.bytes.extend_from_slice(&value_len.to_le_bytes());
+        let fields = [keyspace.0, key_len, value_len].map(u32::to_le_bytes);
+        let mut header = [tag; OP_HEADER_LEN];
+        header[1..].copy_from_slice(fields.as_flattened());
+        self.bytes.extend_from_slice(&header);
         self.bytes.extend_from_slice(key);
         self.bytes.extend_from_slice(value);
         self.count += 1;

@@ -80,8 +80,9 @@ const SWITCH_LEN: u64 = 1 << 20;
 /// the size of all unsynced data.
 const FILE_LEN_MAX: u64 = 16 << 20;
 
-/// A pair keeps a buffer of up to this many bytes for its next write.
-const BUFFER_LEN_MAX: usize = 4 << 20;
+/// An entry of at least this many bytes is not copied to the pair's buffer, because that would take
+/// longer than two more system calls.
+const UNCOPIED_LEN_MIN: usize = 128 << 10;
 
 /// Identifies the page cache that holds a directory's unsynced data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -252,7 +253,8 @@ impl Journal {
         })
     }
 
-    /// Adds the records of `entries` to the pair's current file, with one system call.
+    /// Adds the records of `entries` to the pair's current file, with one system call unless an
+    /// entry is large.
     fn write<'a>(
         &self,
         number: usize,
@@ -271,14 +273,30 @@ impl Journal {
 
         // A write that is cut short leaves only its first bytes, so no record can prove an entry
         // of the same write that is missing.
+        let mut written = Ok(());
+        let mut offset = half.len;
+        let mut write = |bytes: &[u8]| {
+            if written.is_ok() {
+                written = file.write_at(bytes, offset);
+            }
+            offset += bytes.len() as u64;
+        };
+
         let mut previous = pair.previous;
         for (index, entry) in entries {
             assert!(!entry.is_empty(), "only an end record has no entry");
-            Record { index, applied, previous, entry }.encode(self.salt, &mut pair.record);
+            let record = Record { index, applied, previous, entry };
+            if entry.len() < UNCOPIED_LEN_MIN {
+                record.encode(self.salt, &mut pair.record);
+            } else {
+                record.encode_header(self.salt, &mut pair.record);
+                write(&pair.record);
+                write(entry);
+                pair.record.clear();
+            }
             half.highest = half.highest.max(index);
             previous = index;
         }
-        let len = pair.record.len();
 
         // An end record follows, and the next write replaces it. Without it, corruption of the last
         // entry would look like a write that the process did not finish. The end record has the
@@ -287,16 +305,13 @@ impl Journal {
         let end = Record { index: half.highest, applied, previous, entry: &[] };
         end.encode(self.salt, &mut pair.record);
 
-        let written = file.write_at(&pair.record, half.len);
+        write(&pair.record);
         pair.record.clear();
-        if pair.record.capacity() > BUFFER_LEN_MAX {
-            pair.record = Vec::new();
-        }
 
         // The offset advances even after an error, because a failed write may have reached the
         // file. If the next write overwrote its entry but not its end record, that record would
         // prove an entry that is missing.
-        half.len += len as u64;
+        half.len = offset - RECORD_HEADER_LEN as u64;
         half.has_failed = written.is_err();
         written?;
         pair.previous = previous;
@@ -573,18 +588,33 @@ pub(super) struct Record<'a> {
 
 impl<'a> Record<'a> {
     fn encode(&self, salt: u32, out: &mut Vec<u8>) {
-        let start = out.len();
-        let len = u32::try_from(self.entry.len()).expect("an entry is far shorter than 4 GiB");
-        // The room for an end record keeps a large entry from being moved.
-        out.reserve(2 * RECORD_HEADER_LEN + self.entry.len());
-        out.extend_from_slice([salt, 0, len].map(u32::to_le_bytes).as_flattened());
-        out.extend_from_slice(
-            [self.index.0, self.applied.0, self.previous.0].map(u64::to_le_bytes).as_flattened(),
-        );
+        let start = self.encode_fields(salt, out);
         out.extend_from_slice(self.entry);
 
         let (sum, covered) = out[start + 4..].split_at_mut(4);
         sum.copy_from_slice(&crc32fast::hash(covered).to_le_bytes());
+    }
+
+    /// Like [`encode`](Self::encode), but leaves it to the caller to add the entry.
+    fn encode_header(&self, salt: u32, out: &mut Vec<u8>) {
+        let start = self.encode_fields(salt, out);
+        let (sum, fields) = out[start + 4..].split_at_mut(4);
+
+        let mut hasher = crc32fast::Hasher::new();
+        hasher.update(fields);
+        hasher.update(self.entry);
+        sum.copy_from_slice(&hasher.finalize().to_le_bytes());
+    }
+
+    /// Adds the header without its checksum, and returns its offset.
+    fn encode_fields(&self, salt: u32, out: &mut Vec<u8>) -> usize {
+        let start = out.len();
+        let len = u32::try_from(self.entry.len()).expect("an entry is far shorter than 4 GiB");
+        out.extend_from_slice([salt, 0, len].map(u32::to_le_bytes).as_flattened());
+        out.extend_from_slice(
+            [self.index.0, self.applied.0, self.previous.0].map(u64::to_le_bytes).as_flattened(),
+        );
+        start
     }
 
     /// Returns the length that the record at the start of `bytes` states, without verifying it.
@@ -812,6 +842,32 @@ mod tests {
 
             let written = Written::read(&*disk, dir, CACHE).unwrap();
             assert_eq!(written.others, BTreeSet::from([0, 1, 3].map(Index)), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn a_fault_between_the_parts_of_a_large_record_loses_no_acknowledged_write() {
+        for (fault, part) in
+            [Fault::Kill, Fault::Eio].map(|fault| [1, 2, 3].map(|n| (fault, n))).concat()
+        {
+            let disk = SimulatedDisk::new(part);
+            let mut options = Db::options().durability(Durability::Memory);
+            options.engine.background = false;
+            options.engine.wal.segment_size_min = 4 << 20;
+            let db = Db::open_on(disk.mount(), "/db".as_ref(), &options, |_| CACHE).unwrap();
+            let value = vec![7; UNCOPIED_LEN_MIN];
+            db.put("first", &value).unwrap();
+
+            disk.fail_at(disk.operations() + part, fault);
+            let is_acknowledged = db.put("second", &value).is_ok();
+            assert_eq!(is_acknowledged, fault == Fault::Eio);
+            disk.kill();
+            drop(db);
+            disk.restart();
+
+            let db = open(&disk);
+            assert!(db.get("first").unwrap().is_some_and(|found| *found == *value));
+            assert!(db.get("second").unwrap().map_or(!is_acknowledged, |found| *found == *value));
         }
     }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use strandline_disk::canary;
 
-use crate::compaction::backpressure::{self, Backlog, PRESSURE_MAX};
+use crate::compaction::backpressure::{self, Backlog};
 use crate::compaction::picker::Load;
 use crate::compaction::speed::{ReadSurplus, SIZE_RATIO_MIN, Speed};
 use crate::compaction::{Compaction, Progress, purge};
@@ -22,6 +22,7 @@ use crate::manifest::LEVELS;
 use crate::manifest::version::Version;
 use crate::stats::ThrottleCause;
 use crate::tree::lsm::LIST_LOCK;
+use crate::tree::view::State;
 use crate::value::garbage::Usage;
 use crate::{Result, Tree};
 
@@ -122,35 +123,44 @@ fn newer_cells(version: &Version) -> u64 {
 }
 
 impl Tree {
-    /// Returns the backpressure on writers, from 0 to [`PRESSURE_MAX`], and its main cause.
+    /// Returns the backpressure on writers, from 0 to 1,000, and its main cause.
     pub(crate) fn pressure(&self) -> (u32, ThrottleCause) {
         let state = self.state();
-        let version = &state.version;
-        let memtable_size = self.memtable_size_in(&state);
+        let (mut backlog, memtable_size) = self.measure_stalling(&state);
+        if !self.is_compaction_corrupt() {
+            self.measure_tables(&state.version, &mut backlog);
+        }
+        backpressure::pressure(&backlog, memtable_size, &self.options)
+    }
 
+    /// Returns the part of the backlog that can stop writers, and the size of a full memtable.
+    fn measure_stalling(&self, state: &State) -> (Backlog, usize) {
         // After the budget has shrunk, the active memtable may be far too large. Only the next
         // write seals it, so it must not stall that write.
+        let memtable_size = self.memtable_size_in(state);
         let memtable_bytes = state.active.size().min(memtable_size) + state.sealed_size();
-        let mut backlog = Backlog {
-            memtable_bytes: memtable_bytes as u64,
-            sealed: state.sealed.len(),
-            ..Backlog::default()
-        };
 
         // A corrupt table can block a compaction, and writers that waited for it would wait
         // forever.
-        if self.is_compaction_corrupt() {
-            return backpressure::pressure(&backlog, memtable_size, &self.options);
-        }
+        let level_0 = if self.is_compaction_corrupt() { 0 } else { self.level_0(&state.version) };
+        let backlog = Backlog {
+            memtable_bytes: memtable_bytes as u64,
+            sealed: state.sealed.len(),
+            level_0,
+            ..Backlog::default()
+        };
+        (backlog, memtable_size)
+    }
 
-        self.measure_tables(version, &mut backlog);
-        backpressure::pressure(&backlog, memtable_size, &self.options)
+    /// Returns the [backlog of level 0](Backlog::level_0).
+    fn level_0(&self, version: &Version) -> u64 {
+        let merged = self.gauges.level_0_progress.load(Ordering::Relaxed);
+        (1000 * version.level_0_runs().len() as u64).saturating_sub(merged)
     }
 
     /// Fills in the part of `backlog` that only compaction can reduce.
     fn measure_tables(&self, version: &Version, backlog: &mut Backlog) {
-        let merged = self.gauges.level_0_progress.load(Ordering::Relaxed);
-        backlog.level_0 = (1000 * version.level_0_runs().len() as u64).saturating_sub(merged);
+        backlog.level_0 = self.level_0(version);
         backlog.levels = version.levels_in_use();
         backlog.range_tombstones_percent = purge::memory_percent(version, &self.options);
 
@@ -204,7 +214,8 @@ impl Tree {
 
     /// Returns whether the backlog is so large that writers must wait.
     pub fn stalled(&self) -> bool {
-        self.pressure().0 >= PRESSURE_MAX
+        let (backlog, memtable_size) = self.measure_stalling(&self.state());
+        backpressure::stalls(&backlog, memtable_size, &self.options)
     }
 
     /// Returns the bytes per second that the backlog allows writers, and why, if it limits them.
