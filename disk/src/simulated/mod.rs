@@ -390,8 +390,8 @@ impl SimulatedDisk {
         lock_state(&self.state).has_hard_links
     }
 
-    /// Sets whether log files can [reserve zeros](super::File::reserve_zeros), as with direct I/O on
-    /// Linux. By default they cannot, as on every other system.
+    /// Sets whether log files can [reserve zeros](super::File::reserve_zeros), as with direct I/O
+    /// on Linux. By default they cannot, as on every other system.
     pub fn set_reserves_zeros(&self, reserves_zeros: bool) {
         lock_state(&self.state).reserves_zeros = reserves_zeros;
     }

@@ -237,6 +237,11 @@ pub(crate) fn options(setup: &Setup) -> Options {
             options.engine.level_0_trigger = 2;
             options.engine.level_0_max = 8;
             options.engine.large_value_len_min = 256;
+        } else if setup.reserves_zeros {
+            // The segments grow sooner, and then get their zeros in several slices.
+            options.wal.segment_size_min = 64 << 10;
+            options.wal.group_size_max = 8 << 10;
+            options.wal.depth = usize::MAX;
         }
         if !setup.has_cache {
             options.engine.block_cache_size = 0;

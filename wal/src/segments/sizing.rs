@@ -6,7 +6,7 @@
 //! | event | new size |
 //! |---|---|
 //! | two segments' worth is written within [`WINDOW`] | four times the current size, up to [`BUSY_SIZE_MAX`] |
-//! | the same within [`BURST_WINDOW`], on a disk that reserves zeros | sixteen times the current size, up to the same limit |
+//! | the same within [`BURST_WINDOW`], on a disk that reserves zeros | sixteen times, up to the same limit |
 //! | an append does not fit | the smallest size that fits it |
 //! | another [`FILES_PER_SIZE`] sealed segments accumulate | at least the next size, up to [`LONG_LOG_SIZE_MAX`] |
 //! | the log is nearly idle for [`SHRINK_AFTER`] | the smallest that the file count allows |

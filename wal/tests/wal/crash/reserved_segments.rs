@@ -1,4 +1,4 @@
-//! Segments whose blocks are only reserved, and the zeros that the log writes ahead of small groups.
+//! Segments whose blocks are only reserved, and the zeros that are written ahead of small groups.
 
 use crate::common::model::resizing;
 use crate::common::scenarios::{self, GROWING};
