@@ -154,7 +154,7 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         ("disk/reserve-spent-on-growth", 34),
         ("disk/reserve-not-held", 34),
         ("engine/range-tombstone-forgotten-early", 3),
-        ("wal/segment-begins-early", 1152),
+        ("wal/segment-begins-early", 1395),
         ("wal/group-overtakes-zeros", 265),
         ("engine/ingested-tables-taken-for-orphans", 48),
         ("engine/ingested-index-ignored", 1),
