@@ -11,7 +11,7 @@ use encoding_rs::UTF_8;
 /// The size limit of a file. Without it, a wrong path such as `/dev/zero` would use all memory.
 const FILE_LEN_MAX: u64 = 16 << 20;
 
-/// Reads a text file, without its byte order mark.
+/// Reads a text file, without its byte order mark, and with a line feed for every kind of line end.
 ///
 /// A comment may be in any encoding, so invalid bytes only become U+FFFD here. Pass each part that
 /// has a meaning to [`check`].
@@ -32,6 +32,7 @@ pub fn read(file: impl Read) -> io::Result<String> {
             "it has zero bytes, as a binary file or UTF-16 does; save it as UTF-8",
         ));
     }
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
     // Files that were joined with `cat` have a mark at the start of each.
     Ok(text.replace("\n\u{feff}", "\n"))
 }
@@ -56,18 +57,19 @@ pub fn without_mark(secret: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// Like [`read`], for certificates and keys. A PEM parser silently skips a section whose first line
-/// is indented or follows other text, so this puts each such line at the start of a line.
-///
-/// # Errors
-///
-/// As for [`read`].
-pub fn read_pem(file: impl Read) -> io::Result<Vec<u8>> {
-    let text = read(file)?.replace('\u{feff}', "").replace("-----BEGIN ", "\n-----BEGIN ");
-    Ok(text.lines().flat_map(|line| line.trim().bytes().chain(*b"\n")).collect())
+/// Describes the first character in `line` that an editor shows as a space or not at all, but that
+/// does not separate words. Such characters come along when text is copied from a web page.
+pub fn invisible(line: &str) -> Option<String> {
+    let is_invisible = |character: &char| {
+        !character.is_ascii() && character.is_whitespace()
+            || matches!(character, '\u{ad}' | '\u{200b}' | '\u{2060}' | '\u{feff}')
+    };
+    let found = line.chars().find(is_invisible)?;
+    let name = if found == '\u{a0}' { "a no-break space" } else { "an invisible character" };
+    Some(format!("it has {name} (U+{:04X}); type the line again", u32::from(found)))
 }
 
-fn invalid(reason: &str) -> io::Error {
+pub(super) fn invalid(reason: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, reason)
 }
 
@@ -105,12 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn each_section_of_joined_pem_files_starts_a_line() {
-        let one = "-----BEGIN A-----\r\nAA==\r\n-----END A-----";
-        for between in ["", "\u{feff}", "\n\u{feff}", "\n  "] {
-            let text = read_pem(format!("{one}{between}{one}").as_bytes()).unwrap();
-            let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
-            assert!(lines.eq(one.lines().chain(one.lines()).map(str::as_bytes)), "{between:?}");
-        }
+    fn every_kind_of_line_end_ends_a_comment() {
+        assert_eq!(read(&b"# a\rb\r\nc\n"[..]).unwrap(), "# a\nb\nc\n");
     }
 }

@@ -10,12 +10,16 @@
 
 #[cfg(feature = "text-files")]
 mod files;
+#[cfg(feature = "text-files")]
+mod pem;
 
 use std::borrow::Cow;
 use std::ffi::OsStr;
 
 #[cfg(feature = "text-files")]
-pub use files::{check, read, read_pem, without_mark};
+pub use files::{check, invisible, read, without_mark};
+#[cfg(feature = "text-files")]
+pub use pem::read_pem;
 
 /// Returns whether a terminal or a reader of lines would act on this character instead of showing
 /// it. That includes the Unicode line separators, and the characters that reverse a line.
