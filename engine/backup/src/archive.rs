@@ -162,6 +162,10 @@ impl Catalog {
     }
 }
 
+fn is_store(name: &str) -> bool {
+    name.starts_with("store-") || name.starts_with("cluster-")
+}
+
 impl Target {
     /// Returns the archive for `group` of the store or cluster with this name. The name must start
     /// with `store-` or `cluster-`.
@@ -179,7 +183,6 @@ impl Target {
     pub fn stores(&self) -> Result<Vec<Vec<Archive>>> {
         let names = self.list("")?;
         let mut stores = vec![self.groups_among(&names)];
-        let is_store = |name: &str| name.starts_with("store-") || name.starts_with("cluster-");
         let has_name = self.url().rsplit(std::path::is_separator).next().is_some_and(is_store);
         if self.is_encrypted() && !stores[0].is_empty() && !has_name {
             return Err(Error::InvalidInput(format!(
@@ -218,6 +221,32 @@ impl Target {
             self.url(),
             urls.join(", ")
         )))
+    }
+
+    /// Fails if the store of `archive` would begin plain backups beside encrypted ones. It has
+    /// probably been restored from those, and then started without their key.
+    pub(crate) fn check_may_be_plain(&self, archive: &Archive) -> Result<()> {
+        if self.is_encrypted() {
+            return Ok(());
+        }
+
+        let mut refusal = Ok(());
+        for name in self.list("")?.iter().filter(|name| is_store(name)) {
+            let store = self.child(name);
+            let is_own = store.url() == archive.store_url();
+            // Another store's directory may be closed to this user.
+            for other in store.groups_among(&store.list("").unwrap_or_default()) {
+                let Some(newest) = other.manifests().unwrap_or_default().pop() else { continue };
+                match other.target.check_key(&format!("{BACKUPS}/{newest}")) {
+                    Err(error @ Error::WrongKey { .. }) => refusal = Err(error),
+                    // Only the group is new.
+                    Ok(()) if is_own => return Ok(()),
+                    _ => {}
+                }
+                break;
+            }
+        }
+        refusal
     }
 
     fn groups_among(&self, names: &[String]) -> Vec<Archive> {

@@ -410,7 +410,7 @@ impl Archiver {
         }
 
         if catalog.backups.is_empty() {
-            owner.check_not_vanished(&self.archive)?;
+            owner.check_may_begin(&self.archive)?;
         } else {
             self.archive.note_backup()?;
         }

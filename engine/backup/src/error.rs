@@ -41,7 +41,8 @@ pub enum Error {
     /// The backups are encrypted with another key, or only one of them and the target has a key.
     #[error(
         "cannot use {url}: {reason}; use the key file with which these backups were taken, \
-         unchanged and on every node, and use an empty target to change the key"
+         unchanged even in its white space and on every node, and use an empty target to change \
+         the key"
     )]
     WrongKey {
         /// A manifest.

@@ -192,6 +192,12 @@ impl Owner {
         })
     }
 
+    /// Fails if the store must not take the first backup in `archive`.
+    pub(crate) fn check_may_begin(&self, archive: &Archive) -> Result<()> {
+        self.check_not_vanished(archive)?;
+        self.target.check_may_be_plain(archive)
+    }
+
     /// Fails if the store has had backups beside `archive`, and no trace of them is left.
     pub(crate) fn check_not_vanished(&self, archive: &Archive) -> Result<()> {
         // The name of a recovered cluster starts with the one that it had before.

@@ -11,9 +11,9 @@
 //! path, so it cannot take the place of another. Nonces are random, because several nodes write
 //! with one key. They are long enough never to repeat.
 //!
-//! An editor may change the line ends of a key file, or its encoding. Objects are therefore written
-//! with the key of the plain text, and read with the key of whichever *spelling* has their ID.
-//! Earlier programs derived the key from the file as it was.
+//! An editor may change the line ends of a key file, the white space beside them, or its encoding.
+//! Objects are therefore written with the key of the plain text, and read with the key of whichever
+//! *spelling* has their ID. Earlier programs derived the key from the file as it was.
 
 use std::fmt;
 
@@ -70,6 +70,7 @@ fn spellings(secret: &[u8]) -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     if let Ok(text) = str::from_utf8(&cipher::without_mark(secret)) {
         let plain = text.trim_ascii().replace("\r\n", "\n").replace('\r', "\n");
+        all.push(Vec::from_iter(plain.lines().map(str::trim)).join("\n").into());
         for mark in ["", MARK] {
             all.extend(
                 ["\n", "\r\n", "\r"].map(|end| [mark, &plain.replace('\n', end)].concat().into()),
@@ -101,7 +102,8 @@ impl Key {
 
     /// Derives a key from the contents of a key file, without surrounding white space. They must be
     /// random, because a reader of the target can try passwords at full speed. In a text, the kind
-    /// of line ends, a byte order mark and a change to UTF-16 make no difference.
+    /// of line ends, the white space beside them, a byte order mark and a change to UTF-16 make no
+    /// difference.
     ///
     /// # Errors
     ///
@@ -304,6 +306,8 @@ mod tests {
         let utf16 = files[2].encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>();
         assert_eq!(Key::new(&utf16).unwrap().id(), keys[0].id());
 
+        assert_eq!(Key::new(files[0].replace('\n', " \n").as_bytes()).unwrap().id(), keys[0].id());
+
         // Earlier programs derived the key from the bytes of the file.
         let exact = |file: &[u8]| Key { spellings: vec![Derived::from_secret(file.trim_ascii())] };
         let reads = |reader: &Key, writer: &Key| {
@@ -316,6 +320,7 @@ mod tests {
         }
         for file in [
             &b"mixed line ends\r\nin three lines\nof text"[..],
+            b"a space at the end \nof the first line of two",
             &utf16,
             &[0xff, b'\r', b'\n', 1].repeat(8),
         ] {

@@ -98,6 +98,12 @@ impl Target {
     /// [`Error::InvalidInput`] if [`open`](Target::open) cannot accept it.
     pub fn check_url(url: &str) -> Result<()> {
         let problem = match url.split_once("://") {
+            None if url.starts_with('~') => {
+                "only a shell expands ~, so write the whole path, or start it with ./"
+            }
+            None if is_mistyped_url(url) => {
+                "write s3://BUCKET/PREFIX, or start it with ./ if it is a directory"
+            }
             None if !url.is_empty() => return Ok(()),
             Some(("s3", _)) if cfg!(not(feature = "s3")) => "this program was built without S3",
             Some(("s3", rest)) if !rest.is_empty() && !rest.starts_with('/') => return Ok(()),
@@ -240,6 +246,18 @@ impl Target {
     }
 }
 
+/// Returns whether a relative path starts like a URL or like a path on another host. It would
+/// leave the backups on this machine. A single letter before a colon is a drive of Windows.
+fn is_mistyped_url(path: &str) -> bool {
+    let first = path.split(is_separator).next().unwrap_or_default();
+    let is_scheme =
+        |word: &str| word.len() > 1 && word.bytes().all(|one| one.is_ascii_alphanumeric());
+    let has_colon = first.split_once(':').is_some_and(|(before, after)| {
+        is_scheme(before) || before.contains('@') || before.len() > 1 && after.is_empty()
+    });
+    has_colon || path.starts_with("s3//")
+}
+
 /// Converts the length of an object, and rejects one that no backup can have written.
 fn checked_len(len: u64) -> Outcome<usize> {
     let checked = usize::try_from(len).ok().filter(|_| len <= OBJECT_LEN_MAX);
@@ -257,5 +275,15 @@ mod tests {
     fn encryption_binds_an_object_only_to_its_path_from_the_store_on() {
         let target = Target::on_disk(SimulatedDisk::new(1), &Path::new("backups").join("store-1"));
         assert_eq!(target.path_of("group-1/log/name"), "store-1/group-1/log/name");
+    }
+
+    #[test]
+    fn a_mistyped_url_is_not_taken_for_a_directory() {
+        for url in ["s3:/b/x", "S3:b", "s3//b", "file:/b", "nas.lan:/b", "ann@nas:b", "~/b", "~"] {
+            assert!(Target::check_url(url).unwrap_err().to_string().contains("./"), "{url}");
+        }
+        for url in ["b", "s3/b", "./s3:/b", "./~/b", "/a:/b", r"C:\b", "C:/b", "at-10:30"] {
+            Target::check_url(url).unwrap();
+        }
     }
 }
