@@ -17,6 +17,12 @@ pub enum Error {
          127.0.0.1, or allow it with --insecure"
     )]
     Public(SocketAddr),
+    /// Only users from the settings have protected the data, and they are gone.
+    #[error(
+        "an ACL file or `user` settings have protected this data, and without them clients would \
+         need no password: start the server with those users again, or with --requirepass"
+    )]
+    UsersMissing,
     /// An address for clients cannot be bound.
     #[error(
         "cannot listen on {address}: {source}; stop the program that uses the port, or choose \

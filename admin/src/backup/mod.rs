@@ -25,7 +25,7 @@ pub struct TargetArgs {
     url: String,
     /// The file with the key of encrypted backups.
     #[arg(long, value_name = "FILE")]
-    backup_key_file: Option<PathBuf>,
+    pub backup_key_file: Option<PathBuf>,
     /// Print JSON.
     #[arg(long)]
     pub json: bool,

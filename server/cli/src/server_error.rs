@@ -45,6 +45,7 @@ fn exit_code(error: &ServerError) -> u8 {
         ServerError::Config(ConfigError::Unreadable { .. }) => EXIT_CANNOT,
         ServerError::Config(_)
         | ServerError::Public(_)
+        | ServerError::UsersMissing
         | ServerError::Node(InvalidInput(_) | Unauthenticated)
         | ServerError::Unauthenticated
         | ServerError::Tls(_) => EXIT_USAGE,

@@ -104,7 +104,14 @@ fn open_archiver<'a>(
     let node = backups.core.node();
     let key = backups.core.config().backup_key()?;
     let target = Target::open(url)?.with_key(key);
-    let mut archiver = backup::archiver(node, store.group(), &dir, PROGRAM, &target)?;
+    let core = backups.core.clone();
+    let login = Box::new(move || {
+        let login = core.config().login();
+        let is_required = login.password.is_some() || !core.users.is_open_without_requirepass();
+        (is_required && !core.users.overrides_requirepass()).then_some(login)
+    });
+    let mut archiver =
+        backup::archiver_with_login(node, store.group(), &dir, PROGRAM, &target, login)?;
     // A node that takes over may never have seen the target with its volume mounted.
     if lock(&backups.used_url).as_deref() == Some(url) {
         archiver.archive().note_backup()?;

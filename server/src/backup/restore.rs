@@ -215,6 +215,7 @@ fn restore_point(
         let later = Layout::at(archives, &Point::Time(time_ms.saturating_add(LAYOUT_LAG_MS)))?;
         if let Some(later) = later {
             layout.users = later.users;
+            layout.login = later.login;
         }
     }
 

@@ -17,9 +17,12 @@ use strandline_node::platform::clock;
 use strandline_redis::acl::{self, DEFAULT_USER, REQUIREPASS, UserTable};
 use strandline_redis::clients::OwnedArgs;
 use strandline_redis::resp::{Protocol, Reply};
-use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE, MapChange, USERS_HEADER};
+use strandline_replication::cluster::{
+    ChangeError, ClusterMap, DEFAULT_DATABASE, MapChange, USERS_HEADER,
+};
 use tokio::time::sleep;
 
+use crate::config::protection::{Protection, Protections};
 use crate::core::routing::peers::running_peers;
 use crate::core::{Core, WOULD_BE_OPEN};
 use crate::peers::{Answers, call_within, requests, serve};
@@ -30,6 +33,9 @@ const ANSWER_MAX: Duration = Duration::from_secs(1);
 
 /// The interval at which a node checks whether it can import the users.
 const IMPORT_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How often a node tries at once to record its protection while other nodes change the users.
+const RECORD_ATTEMPTS_MAX: usize = 16;
 
 /// The reply to a change before the users are in the map.
 pub(super) const NOT_IMPORTED: &str =
@@ -120,6 +126,51 @@ async fn import(core: Weak<Core>, node: Node) {
         }
         sleep(IMPORT_INTERVAL).await;
     }
+}
+
+/// Returns the change with which a node must record its [protection](crate::config::protection) in
+/// `table`, which is that of `map`.
+pub(crate) fn protection_change(
+    core: &Core,
+    node: &Node,
+    map: &ClusterMap,
+    table: &UserTable,
+) -> Option<Change> {
+    let password = core.config().own_password_rule();
+    let own = match password {
+        Some(rule) => Protection::Password(rule),
+        None if core.users.is_open_without_requirepass() => Protection::Open,
+        None => Protection::Users,
+    };
+
+    let is_member = |id: u64| map.nodes.keys().any(|member| member.0 == id);
+    let arguments = Protections::of(table).update(node.id().0, &own, is_member)?;
+    is_member(node.id().0).then_some(Change { opcode: acl::OPCODE_SET_SETTINGS, arguments })
+}
+
+/// Tries to store the [`protection_change`]. The caller repeats that while there is one.
+pub(crate) async fn record_protection(core: &Weak<Core>, node: &Node) -> Option<()> {
+    for _ in 0..RECORD_ATTEMPTS_MAX {
+        let core = core.upgrade()?;
+        let map = node.map()?;
+        let (mut table, _) = core.users.table().decode_similar(table_in(&map)?).ok()?;
+        let change = protection_change(&core, node, &map, &table)?;
+        change.apply(&core, &mut table).ok()?;
+        drop(core);
+
+        let mut after = USERS_HEADER.to_vec();
+        table.encode(&mut after);
+        match node.change_map(MapChange::SetUsers { before: map.users.clone(), after }).await {
+            // Another node came first.
+            Err(strandline_node::Error::Map(ChangeError::Refused(_))) => {}
+            Ok(_) if change.arguments.iter().any(|word| word == REQUIREPASS) => {
+                tracing::warn!("this node's new requirepass has replaced that of the cluster");
+                return Some(());
+            }
+            changed => return changed.ok().map(drop),
+        }
+    }
+    None
 }
 
 /// Returns why this node's own settings would defeat a change.

@@ -16,7 +16,7 @@ use strandline_redis::resp::split_words;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::{ConfigError, Result, Setting, find};
+use super::{ConfigError, Kind, Origin, Result, Setting, find};
 
 /// One setting in a file.
 #[derive(Debug, PartialEq, Eq)]
@@ -68,6 +68,31 @@ pub(super) fn parse(path: &Path, text: &str) -> Vec<Result<Assignment>> {
     }
 }
 
+/// Adds the likely cause to an `error` about a line of `text` that has an invisible character.
+pub(super) fn name_invisible(mut error: ConfigError, path: &Path, text: &str) -> ConfigError {
+    use ConfigError::{Invalid, Malformed, Unknown};
+
+    // The error may be about an included file.
+    let cause = |file: &Path, line: usize| {
+        text::invisible(text.lines().nth(line - 1).filter(|_| file == path)?)
+    };
+    match &mut error {
+        Unknown { origin: Origin::File { path, line }, .. } => {
+            if let Some(reason) = cause(path, *line) {
+                return Malformed { path: path.clone(), line: *line, reason };
+            }
+        }
+        Malformed { path, line, reason }
+        | Invalid { origin: Origin::File { path, line }, expected: reason, .. } => {
+            if let Some(cause) = cause(path, *line).filter(|cause| !reason.contains(cause)) {
+                *reason = format!("{reason}; {cause}");
+            }
+        }
+        _ => {}
+    }
+    error
+}
+
 fn is_toml(text: &str) -> bool {
     directives(text).next().is_none_or(|(_, line)| {
         line.starts_with('[')
@@ -88,13 +113,26 @@ fn parse_toml(path: &Path, text: &str) -> Result<Vec<Assignment>> {
     let mut assignments = Vec::new();
     for (name, value) in table.get_ref() {
         let at = name.span().start;
+        let setting = find(&name.get_ref().replace('_', "-"));
+        // A number or a boolean is converted, which would change a password or a path.
+        let converted = |value: &Spanned<DeValue<'_>>, converted: String| {
+            let typed = &text[value.span()];
+            match setting.map(|setting| setting.kind) {
+                Some(Kind::Secret) => Ok(typed.to_owned()),
+                Some(Kind::Path | Kind::BackupUrl) if typed != converted => Err(malformed(
+                    at,
+                    format!("a path needs quotes; this one reads as {converted}"),
+                )),
+                _ => Ok(converted),
+            }
+        };
         let text_of = |value: &Spanned<DeValue<'_>>| match value.get_ref() {
             DeValue::String(string) => text::check(string)
                 .map(str::to_owned)
                 .map_err(|error| malformed(at, error.to_string())),
-            DeValue::Integer(number) => Ok(number.to_string()),
-            DeValue::Boolean(is_on) => Ok(if *is_on { "yes" } else { "no" }.to_owned()),
-            DeValue::Float(number) => Ok(number.to_string()),
+            DeValue::Integer(number) => converted(value, number.to_string()),
+            DeValue::Boolean(is_on) => converted(value, if *is_on { "yes" } else { "no" }.into()),
+            DeValue::Float(number) => converted(value, number.to_string()),
             DeValue::Table(_) => {
                 let name = name.get_ref();
                 Err(malformed(at, format!("{name} is a section: settings belong at the top level")))
@@ -111,7 +149,7 @@ fn parse_toml(path: &Path, text: &str) -> Result<Vec<Assignment>> {
         // TOML cannot repeat a key, so each item of these arrays is its own assignment.
         if !matches!(name.as_str(), "include" | "user" | "rename-command") {
             let is_single = |setting: &Setting| *word_counts(setting.name).end() == 1;
-            if values.len() != 1 && find(&name).is_some_and(is_single) {
+            if values.len() != 1 && setting.is_some_and(is_single) {
                 return Err(malformed(at, format!("{name} takes a single value, not an array")));
             }
             values = vec![values.join(if name == "join" { "," } else { " " })];
@@ -168,6 +206,10 @@ fn parse_line(content: &str, line: usize) -> std::result::Result<Assignment, Str
         && words.iter().any(|word| word.bytes().any(|byte| byte.is_ascii_whitespace()))
     {
         return Err("a rule cannot contain a space; give such a password as its #hash".into());
+    }
+    // A single word may be a password that has slipped onto the next line.
+    if words.is_empty() && find(&name).is_none() {
+        return Err("a line must have the form: SETTING VALUE".into());
     }
     // A setting that does not exist is reported as such.
     if find(&name).is_some_and(|setting| !word_counts(setting.name).contains(&words.len())) {

@@ -13,6 +13,7 @@ mod deployment;
 mod file;
 pub mod logging;
 mod output_limits;
+pub mod protection;
 mod replicated;
 mod saved;
 mod settings;
@@ -56,6 +57,10 @@ const ERRORS_MAX: usize = 100;
 const BUDGET_MIN: u64 = 16 << 20;
 /// The largest default budget without a cgroup limit. More memory is better left to the page cache.
 const UNLIMITED_BUDGET_MAX: u64 = 1 << 30;
+
+/// The settings without which the data would silently be open, or have no backups.
+const PROTECTIVE: [&str; 7] =
+    ["requirepass", "aclfile", "user", "rename-command", "include", "backup-to", "backup-key-file"];
 
 /// The source of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -236,6 +241,8 @@ pub struct Config {
     texts: HashMap<&'static str, (String, Origin)>,
     /// The `texts` at start-up, before any [saved] value was applied.
     configured: Arc<HashMap<&'static str, (String, Origin)>>,
+    /// The configured `requirepass` at the time when its saved value was set.
+    replaced_password: String,
     values: Values,
     definitions: users::Definitions,
     include_depth: usize,
@@ -266,6 +273,7 @@ impl Default for Config {
             values: Values::parse(|name| &texts[name].0),
             texts,
             configured: Arc::default(),
+            replaced_password: String::new(),
             definitions: Default::default(),
             include_depth: 0,
             replicated: HashMap::new(),
@@ -295,8 +303,10 @@ impl Config {
 
     fn apply_file(&mut self, path: &Path, text: &str) -> Result<()> {
         ConfigError::collect(file::parse(path, text).into_iter().map(|assignment| {
-            let file::Assignment { name, value, line } = assignment?;
-            self.set(&name, &value, Origin::File { path: path.to_path_buf(), line })
+            let applied = assignment.and_then(|file::Assignment { name, value, line }| {
+                self.set(&name, &value, Origin::File { path: path.to_path_buf(), line })
+            });
+            applied.map_err(|error| file::name_invisible(error, path, text))
         }))
     }
 
@@ -325,7 +335,13 @@ impl Config {
     /// Fails if the name is unknown, or the value is invalid or unsupported.
     pub fn set(&mut self, name: &str, value: &str, origin: Origin) -> Result<()> {
         let Some(setting) = find(name) else {
-            return Err(ConfigError::Unknown { name: name.to_owned(), origin });
+            // A password may follow the name without a space.
+            let is_in_name = |letter: char| letter.is_alphanumeric() || "-_.".contains(letter);
+            let name = match name.split_once(|letter| !is_in_name(letter)) {
+                Some((start, _)) if origin != Origin::Command => format!("{start}..."),
+                _ => name.to_owned(),
+            };
+            return Err(ConfigError::Unknown { name, origin });
         };
         let shown = if is_secret(name) { "(redacted)" } else { value };
         let invalid = |expected| ConfigError::Invalid {
@@ -334,6 +350,17 @@ impl Config {
             expected,
             origin: origin.clone(),
         };
+
+        if let Origin::Environment(_) = origin
+            && value.contains(char::REPLACEMENT_CHARACTER)
+        {
+            return Err(invalid("it must be UTF-8".into()));
+        }
+        if value.trim().is_empty() && !self.may_be_empty(setting, &origin) {
+            let reason = "it is empty, as if a shell variable were not set; give it a value, or \
+                          leave it out here and in the file";
+            return Err(invalid(reason.into()));
+        }
 
         let mut value = setting.kind.normalize(value).map_err(invalid)?;
         // One with a need depends on settings that may follow, so `validate` decides about it.
@@ -390,6 +417,23 @@ impl Config {
         self.texts.insert(setting.name, (value, origin));
         self.values = Values::parse(|name| &self.texts[name].0);
         Ok(())
+    }
+
+    /// Returns whether an empty value from `origin` can be meant. A flag or a variable is often
+    /// empty by accident, which must not turn a protection off.
+    fn may_be_empty(&self, setting: &Setting, origin: &Origin) -> bool {
+        let (present, from) = &self.texts[setting.name];
+        let overrides = !present.is_empty() && *from != Origin::Default;
+        match origin {
+            Origin::Flag(_) | Origin::Environment(_) if PROTECTIVE.contains(&setting.name) => false,
+            // This ends the replacement of a secret.
+            _ if setting.name == "cluster-other-secret-file" => true,
+            Origin::Environment(_) => !overrides,
+            // Scripts for Redis turn these off with an empty flag.
+            Origin::Flag("logfile" | "pidfile" | "unixsocket") => true,
+            Origin::Flag(_) => !overrides || !matches!(setting.kind, Kind::Path | Kind::Secret),
+            _ => true,
+        }
     }
 
     fn include(&mut self, pattern: &str) -> Result<()> {

@@ -6,9 +6,9 @@
 //!    the setting or the node restarts.
 //! 3. When the cluster's value is removed, the node returns to the value that it had before.
 
-use strandline_redis::acl::{self, REQUIREPASS, StoredSetting, StoredSettings};
+use strandline_redis::acl::{REQUIREPASS, StoredSetting, StoredSettings};
 
-use super::{Config, Origin, Owner, Values, settings};
+use super::{Config, Origin, Owner, Values, protection, settings};
 
 /// A setting for which the cluster has a value.
 #[derive(Clone)]
@@ -72,10 +72,7 @@ impl Config {
             _ => self.set(name, value, Origin::Cluster),
         };
 
-        let is_same = match value.strip_prefix('#').filter(|_| name == REQUIREPASS) {
-            Some(hash) => hash == acl::hash_password(own.as_bytes()),
-            None => value == own,
-        };
+        let is_same = protection::is_same(name, &own, value);
         match taken {
             Err(error) => tracing::error!("{error}; this node keeps its own value"),
             Ok(()) if is_same || origin == Origin::Default => {
@@ -86,6 +83,12 @@ impl Config {
                  run CONFIG UNSET {name}"
             ),
         }
+    }
+
+    /// Returns the rule for the `requirepass` that this node would have without its cluster.
+    pub(crate) fn own_password_rule(&self) -> Option<String> {
+        let replaced = self.replicated.get(REQUIREPASS).map(|known| &known.own);
+        protection::rule_for(replaced.unwrap_or(&self.texts[REQUIREPASS]))
     }
 
     /// Returns `#` and the hash of the cluster's `requirepass`, if that is a password.

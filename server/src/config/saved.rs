@@ -13,6 +13,8 @@
 //! ```json
 //! { "version": 1, "settings": { "timeout": { "value": "60", "configured": "0" } } }
 //! ```
+//!
+//! In a [restored](super::protection) directory, both values of `requirepass` are hashes.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -21,7 +23,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use strandline_disk::{Disk, Error as DiskError, OpenMode, replace_file};
+use strandline_redis::acl::REQUIREPASS;
 
+use super::protection::is_same;
 use super::{Config, ConfigError, Deployment, Effect, Origin, Owner, Result, is_among, settings};
 
 const FILE: &str = "SAVED-SETTINGS";
@@ -98,13 +102,25 @@ impl SavedSettings {
         replace_file(disk, &path, &bytes).map_err(|error| unsaved(error.to_string()))
     }
 
+    /// Adds a value of `requirepass` unless there is one, and returns whether it has done so.
+    pub(super) fn add_password(&mut self, value: String, configured: String) -> bool {
+        let is_missing = !self.settings.contains_key(REQUIREPASS);
+        self.settings.entry(REQUIREPASS.into()).or_insert(Saved { value, configured });
+        is_missing
+    }
+
     /// Makes an `edit` for a server that runs with `config`, and drops the superseded values.
     pub(crate) fn edit(&mut self, edit: &Edit, config: &Config) {
         self.settings.retain(|name, saved| !config.supersedes(name, saved));
         match edit {
             Edit::Save(names) => self.settings.extend(names.iter().map(|&name| {
-                let value = config.get(name).into();
-                (name.into(), Saved { value, configured: config.configured(name).into() })
+                let value = config.get(name);
+                let configured = if name == REQUIREPASS && !value.is_empty() {
+                    config.last_configured_password()
+                } else {
+                    config.configured(name)
+                };
+                (name.into(), Saved { value: value.into(), configured: configured.into() })
             })),
             Edit::Forget(names) => self.settings.retain(|name, _| !names.contains(&&**name)),
         }
@@ -126,6 +142,14 @@ impl Config {
                 );
                 has_superseded = true;
                 continue;
+            }
+
+            if name == REQUIREPASS {
+                self.replaced_password.clone_from(&saved.configured);
+                // The password itself is more useful than its hash: a replica can log in with it.
+                if is_same(name, self.get(name), &saved.value) {
+                    continue;
+                }
             }
 
             self.set(name, &saved.value, origin.clone())?;
@@ -165,11 +189,20 @@ impl Config {
         self.configured.get(name).map_or_else(|| self.get(name), |(value, _)| value)
     }
 
+    /// Returns the configured `requirepass`, or else the one that the saved value has replaced.
+    pub(super) fn last_configured_password(&self) -> &str {
+        match self.configured(REQUIREPASS) {
+            "" => &self.replaced_password,
+            password => password,
+        }
+    }
+
     /// Returns whether the operator has configured another value since this one was saved.
     fn supersedes(&self, name: &str, saved: &Saved) -> bool {
         let configured = self.configured.get(name);
-        configured
-            .is_some_and(|(value, from)| *from != Origin::Default && *value != saved.configured)
+        configured.is_some_and(|(value, from)| {
+            *from != Origin::Default && !is_same(name, value, &saved.configured)
+        })
     }
 }
 
@@ -216,6 +249,9 @@ mod tests {
         assert_eq!(password(&[("requirepass", "old")]), "saved");
         assert_eq!(password(&[]), "saved");
         assert_eq!(password(&[("requirepass", "new")]), "new");
+
+        set(&*disk, &start(&*disk, &[]).unwrap(), "requirepass", "later").unwrap();
+        assert_eq!(password(&[("requirepass", "old")]), "later");
     }
 
     #[test]

@@ -57,6 +57,53 @@ fn an_empty_list_of_nodes_is_refused() {
 }
 
 #[test]
+fn an_empty_flag_or_variable_turns_no_protection_off() {
+    let file = || parse("replicaof db 1\nlogfile log\ntls-ca-cert-file ca").unwrap();
+    let variable = || Origin::Environment("STRANDLINE_NAME".into());
+    for name in PROTECTIVE.into_iter().chain(["tls-ca-cert-file"]) {
+        for origin in [Origin::Flag(name), variable()] {
+            let error = file().set(name, "", origin).unwrap_err().to_string();
+            assert!(error.contains("it is empty"), "{error}");
+        }
+    }
+    assert!(file().set("replicaof", "", variable()).is_err());
+    assert!(file().set("requirepass", "cr\u{fffd}me", variable()).is_err());
+
+    file().set("logfile", "", Origin::Flag("logfile")).unwrap();
+    file().set("zone", "", variable()).unwrap();
+    parse("requirepass ''").unwrap();
+}
+
+#[test]
+fn an_error_names_its_cause_but_no_password() {
+    for (text, expected) in [
+        ("user app on hunter2 ~* +@all", "rule 2 after the name"),
+        ("user app on -hunter2", "rule 2 after the name"),
+        ("user app on >hunter2\u{a0}~*", "no-break space"),
+        ("requirepass\u{a0}hunter2", "no-break space"),
+        ("requirepass\u{a0}= 'hunter2'", "no-break space"),
+        ("port 1\u{200b}", "U+200B"),
+        ("port 1\nrequirepass=hunter2", "line 2: a line must have the form"),
+        ("port 1\nrequirepass:hunter2 x", "no setting requirepass..."),
+        ("port 1\nhunter2", "line 2: a line must have the form"),
+        ("dir = 1_000", "needs quotes"),
+        ("dir = '~/data'", "only a shell expands ~"),
+        ("backup-to s3:/bucket", "write s3://BUCKET"),
+    ] {
+        let error = parse(text).unwrap_err().to_string();
+        assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+    }
+}
+
+#[test]
+fn a_password_in_toml_is_kept_as_typed() {
+    for typed in ["1_000", "+7", "0x10", "1.10", "1_0.5", "true"] {
+        assert_eq!(parse(&format!("requirepass = {typed}")).unwrap().get("requirepass"), typed);
+    }
+    assert_eq!(parse("timeout = 1_000").unwrap().timeout, 1000);
+}
+
+#[test]
 fn errors_name_the_line_and_the_alternative() {
     for (text, expected) in [
         ("maxclients = 5\nmaxclient = 6\n", "line 2: there is no setting maxclient"),
@@ -81,7 +128,7 @@ fn errors_name_the_line_and_the_alternative() {
             "user alice on\nuser alice off",
             "line 2: user cannot be '(redacted)': user alice is defined",
         ),
-        ("user alice on >hunter2 +nothing", "user cannot be '(redacted)': Error in ACL"),
+        ("user alice on >hunter2 +nothing", "user cannot be '(redacted)': rule 3 after the name"),
         ("user-rate-limits app", "line 1: user-rate-limits cannot be 'app': expected NAME="),
         ("maxmemory 1mb", "at least 16mb"),
         ("maxmemory 100mb\ncache-bytes 1gb", "raise maxmemory"),

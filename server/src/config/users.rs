@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use strandline_disk::text::check;
+use strandline_disk::text::{check, invisible};
 use strandline_redis::acl::{self, RuleError, User};
 use strandline_redis::commands::table::{self, Rename};
 
@@ -29,9 +29,21 @@ impl Definitions {
 
     /// Adds `NAME RULE ...`. An error is its description.
     pub(super) fn add_user(&mut self, text: &str) -> std::result::Result<(), String> {
+        // It would make the following rules a part of a password.
+        if let Some(cause) = invisible(text) {
+            return Err(cause);
+        }
+
         let mut words = text.split_ascii_whitespace();
         let name = words.next().unwrap_or_default();
-        let user = parse_user(name, words).map_err(|error| error.to_string())?;
+        let user = parse_user(name, words.clone()).map_err(|error| match error {
+            RuleError::Name => error.to_string(),
+            // The invalid rule may be a password without its `>`.
+            RuleError::Rule { rule, reason } => match words.position(|word| word == rule) {
+                Some(index) => format!("rule {} after the name is invalid: {reason}", index + 1),
+                None => format!("a rule is invalid: {reason}"),
+            },
+        })?;
         match self.users.insert(name.to_owned(), user) {
             Some(_) => Err(format!("user {name} is defined twice")),
             None => Ok(()),
@@ -98,10 +110,18 @@ impl Config {
             let added = match check(content).map(|content| content.split_once([' ', '\t'])) {
                 Ok(Some(("user", rest))) => definitions.add_user(rest),
                 Err(error) => Err(error.to_string()),
-                _ => Err("a line must have the form: user NAME RULE ...".into()),
+                _ => Err(invisible(content)
+                    .unwrap_or_else(|| "a line must have the form: user NAME RULE ...".into())),
             };
             added.map_err(|reason| ConfigError::Malformed { path: path.into(), line, reason })
         }))?;
+
+        // Such a file is what a failed copy or an empty template leaves.
+        if definitions.users.is_empty() && self.own_password_rule().is_none() {
+            let reason = "it defines no user, which would let clients in without a password; \
+                          restore the file, set requirepass, or remove this setting";
+            return Err(self.invalid("aclfile", reason));
+        }
         Ok(definitions.users)
     }
 

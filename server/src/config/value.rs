@@ -47,6 +47,9 @@ impl Kind {
     /// Returns a description of the expected value, in Redis's words where it has them.
     pub(crate) fn normalize(self, value: &str) -> Result<String, String> {
         match self {
+            Kind::Path if value.starts_with('~') => {
+                Err("only a shell expands ~, so write the whole path, or start it with ./".into())
+            }
             Kind::Text | Kind::Path | Kind::Secret => Ok(value.to_owned()),
             Kind::Primary | Kind::Address if value.trim().is_empty() => Ok(String::new()),
             Kind::Primary if value.trim().eq_ignore_ascii_case("no one") => Ok(String::new()),

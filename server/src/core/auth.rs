@@ -9,7 +9,8 @@
 //! 3. For `default` only, a built-in user that may do everything.
 //!
 //! `requirepass` adds a password to `default`, unless `ACL SETUSER` has set that user's passwords.
-//! In a cluster, `CONFIG SET requirepass` sets them too, in the same table.
+//! In a cluster, `CONFIG SET requirepass` sets them too, in the same table, and a node without a
+//! `requirepass` [inherits](crate::config::protection) that of the others.
 //!
 //! A cluster node that is cut off may have missed a change of the users. Its users therefore count
 //! as *confirmed* only while it has a [lease](Node::users_lease_end_us) on them. The lease of a
@@ -31,6 +32,7 @@ use strandline_redis::resp::Args;
 
 use super::client::{Client, Clients};
 use super::{Absence, Core};
+use crate::config::protection::Protections;
 use crate::config::{Config, ConfigError};
 use crate::sync::lock;
 
@@ -216,11 +218,9 @@ impl Users {
 
     /// Applies `requirepass`, `rename-command` and `acllog-max-len`.
     pub(crate) fn configure(&self, config: &Config) {
-        let password = config.requirepass.as_deref();
         table::rename(config.new_names());
         self.change_local(|local| {
-            local.password_rule =
-                password.map(|password| format!("#{}", acl::hash_password(password.as_bytes())));
+            local.password_rule = config.password_rule();
             local.log_len_max = config.acllog_max_len;
         });
     }
@@ -283,9 +283,17 @@ impl Users {
         lock(&self.local).file.contains_key(name)
     }
 
-    /// Returns the rule that adds the password in `requirepass`, if that is set.
+    /// Returns the rule that adds the password in `requirepass`, if that is set or inherited.
     pub(crate) fn requirepass_rule(&self) -> Option<String> {
-        lock(&self.local).password_rule.clone()
+        let own = lock(&self.local).password_rule.clone();
+        own.or_else(|| self.inherited_rule())
+    }
+
+    /// Returns the rule for another node's `requirepass`, if this node would be open without it.
+    fn inherited_rule(&self) -> Option<String> {
+        let has_password = lock(&self.local).password_rule.is_some();
+        let is_open = self.machine.is_none() && !has_password && self.is_open_without_requirepass();
+        is_open.then(|| Protections::of(&self.table()).inherited_rule()).flatten()
     }
 
     /// Returns whether `ACL SETUSER` has set the passwords of `default`, which disables
@@ -321,7 +329,8 @@ impl Users {
         } else {
             table.get(new.name()).is_some()
         };
-        if !is_replicated {
+        let is_inherited = new.name() == DEFAULT_USER && self.inherited_rule().is_some();
+        if !is_replicated && !is_inherited {
             return true;
         }
 

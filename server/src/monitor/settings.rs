@@ -104,6 +104,7 @@ async fn read(core: &Core) -> Values {
 fn of_config(config: &Config) -> Values {
     let names = PLAIN.into_iter().chain(SECRET);
     let mut values: Values = names.map(|name| (name, config.get(name).to_owned())).collect();
+    values.insert("requirepass", config.password_rule().unwrap_or_default());
     values.insert("backup-to", config.get("backup-to").trim_end_matches('/').to_owned());
 
     let mut renames: Vec<_> = config.new_names().iter().map(|one| format!("{one:?}")).collect();

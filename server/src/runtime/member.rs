@@ -12,9 +12,10 @@ use strandline_replication::cluster::{ClusterMap, DEFAULT_DATABASE};
 
 use super::start;
 use crate::cluster::{credentials, relay, users};
+use crate::config::protection::Protections;
 use crate::connection::Server;
 use crate::core::Store;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::replicaof::store::ownership;
 
 /// The interval at which the feeds of spread keys are reviewed while the map does not change.
@@ -61,6 +62,9 @@ fn attach(server: &Arc<Server>, node: Node) -> Result<()> {
     if let Some(map) = node.map() {
         users::take(server, &map);
         server.follow_cluster_settings();
+    }
+    if !server.needs_password() && Protections::of(&server.users.table()).needs_users(node.id().0) {
+        return Err(Error::UsersMissing);
     }
 
     server.streams.attach(&node);
@@ -111,6 +115,7 @@ async fn follow_map(server: Weak<Server>, node: Node) {
     let mut known = node.map();
     let mut applied_version = 0;
     let mut feeds = Vec::new();
+    let recording = Arc::new(tokio::sync::Mutex::new(()));
     maps.mark_changed();
     loop {
         let _ = tokio::time::timeout(REVIEW_INTERVAL, maps.changed()).await;
@@ -129,6 +134,18 @@ async fn follow_map(server: Weak<Server>, node: Node) {
             server.follow_cluster_settings();
             node.set_users_applied(map.version);
             applied_version = map.version;
+        }
+
+        // That needs a majority, so it must not hold up this task.
+        if users::protection_change(&server, &node, &map, &server.users.table()).is_some()
+            && let Ok(turn) = recording.clone().try_lock_owned()
+        {
+            let core = Arc::downgrade(&server.core);
+            let recorder = node.clone();
+            node.spawn(async move {
+                users::record_protection(&core, &recorder).await;
+                drop(turn);
+            });
         }
     }
 }

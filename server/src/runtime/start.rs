@@ -25,7 +25,7 @@ use crate::connection::Server;
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
 use crate::connection::watch::Descriptor;
-use crate::core::Core;
+use crate::core::{Core, auth};
 use crate::error::{Error, Result};
 use crate::replicaof::store::{StandaloneStore, ownership};
 use crate::replicaof::{Replicaof, follower};
@@ -49,7 +49,11 @@ pub struct RunningServer {
 /// If a setting is invalid, an address is in use, or the store cannot be opened.
 pub fn start(mut config: Config) -> Result<RunningServer> {
     let disk = disk::open_plain(&config.dir).map_err(strandline_engine::Error::from)?;
+    let needs_users = config.keep_restored_login(&*disk)?;
     let has_superseded = config.apply_saved(&*disk)?;
+    if needs_users && auth::allows_anonymous(&config)? {
+        return Err(Error::UsersMissing);
+    }
     let node = start_on(config, Vec::new())?;
 
     // The file changes only now that the directory is locked. Superseded values would come back if

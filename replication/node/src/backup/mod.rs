@@ -35,7 +35,7 @@ pub use strandline_backup::{
 #[doc(hidden)]
 pub use self::duty::{Reporters, candidates, listen, publish};
 #[doc(hidden)]
-pub use crate::node::layout::{DatabaseLayout, Layout, Share};
+pub use crate::node::layout::{DatabaseLayout, Layout, Login, Share};
 
 /// How long a node waits for the leader to confirm that its state is current.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -97,6 +97,23 @@ pub fn archiver(
     program: &'static str,
     target: &Target,
 ) -> Result<Archiver> {
+    archiver_with_login(node, group, dir, program, target, Box::new(|| None))
+}
+
+/// Like [`archiver`]. The backups of a local group also keep the present result of `login`.
+///
+/// # Errors
+///
+/// As for [`archiver`].
+#[doc(hidden)]
+pub fn archiver_with_login(
+    node: Option<&Node>,
+    group: &GroupHandle,
+    dir: &Path,
+    program: &'static str,
+    target: &Target,
+    login: Box<dyn Fn() -> Option<Login> + Send>,
+) -> Result<Archiver> {
     if group.is_witness() {
         return Err(Error::Unavailable("this node is a witness and holds no data".into()));
     }
@@ -106,7 +123,7 @@ pub fn archiver(
         None => None,
     };
     let archive = target.archive_of(disk::open_plain(dir)?, dir, cluster, group.id())?;
-    let source = GroupSource { node: node.cloned(), group: group.clone(), program };
+    let source = GroupSource { node: node.cloned(), group: group.clone(), program, login };
     Ok(Archiver::new(source, archive))
 }
 
@@ -115,6 +132,7 @@ struct GroupSource {
     node: Option<Node>,
     group: GroupHandle,
     program: &'static str,
+    login: Box<dyn Fn() -> Option<Login> + Send>,
 }
 
 impl Source for GroupSource {
@@ -128,7 +146,8 @@ impl Source for GroupSource {
 
     fn details(&self) -> serde_json::Value {
         let map = self.node.as_ref().and_then(Node::map);
-        serde_json::json!(map.map_or_else(Layout::standalone, |map| Layout::of_map(&map)))
+        let standalone = || Layout { login: (self.login)(), ..Layout::standalone() };
+        serde_json::json!(map.map_or_else(standalone, |map| Layout::of_map(&map)))
     }
 
     /// Proves with a linearizable read that this replica has every acknowledged write. Transient

@@ -47,6 +47,18 @@ pub struct Layout {
     /// In a restored directory that has only some of the groups, which ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<Share>,
+    /// The login that the settings of a standalone server require, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub login: Option<Login>,
+}
+
+/// How a server's settings keep clients out. A password has the form of `#` and its hash.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Login {
+    /// The valid password, or `None` if the settings define users instead.
+    pub password: Option<String>,
+    /// The password in the configuration, which a command may have replaced. It can be empty.
+    pub configured: String,
 }
 
 /// Longer users are stored as a string with one character for each byte. A backup keeps the layout
@@ -141,6 +153,7 @@ impl Layout {
             last_group,
             users: Vec::new(),
             share: None,
+            login: None,
         }
     }
 
@@ -167,6 +180,7 @@ impl Layout {
             last_group,
             users,
             share: None,
+            login: None,
         }
     }
 
@@ -292,6 +306,12 @@ mod tests {
             r#""users":[]}}"#,
         );
         let layout = Layout { cluster_version: ClusterVersion::FIRST, ..Layout::standalone() };
+        assert_eq!(layout.encode(), text.as_bytes());
+        assert_eq!(Layout::decode(text.as_bytes()).unwrap(), layout);
+
+        let login = Some(Login { password: Some("#b".into()), configured: "#a".into() });
+        let layout = Layout { login, ..layout };
+        let text = text.replace("[]}}", r##"[],"login":{"password":"#b","configured":"#a"}}}"##);
         assert_eq!(layout.encode(), text.as_bytes());
         assert_eq!(Layout::decode(text.as_bytes()).unwrap(), layout);
 

@@ -13,6 +13,7 @@ use strandline_node::backup::{Point, Restored};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::cluster::joining::Part;
 use strandline_server::backup::restore::{Kept, Outcome};
+use strandline_server::config::protection::login_of;
 
 use super::{TargetArgs, refuse_nested, restore_store};
 
@@ -65,7 +66,15 @@ pub(super) fn run(args: &RestoreArgs) -> Result<bool> {
         let Some(layout) = &outcome.layout else { return Ok(true) };
         let is_sharded = layout.databases.get(DEFAULT_DATABASE).is_some_and(|one| one.is_sharded);
         let flags = if is_sharded { " --cluster-enabled yes" } else { "" };
-        let serve = format!("strandline serve --dir {}{flags}", quoted(&args.dir));
+        let mut serve = format!("strandline serve --dir {}{flags}", quoted(&args.dir));
+        if let Some(key) = &args.source.target.backup_key_file {
+            serve += &format!(" --backup-key-file {}", quoted(key));
+        }
+        match login_of(layout).map(|login| login.password) {
+            Some(Some(_)) => outln!("clients and other nodes need the password of the original"),
+            Some(None) => outln!("add the aclfile or the users with which the original ran"),
+            None => {}
+        }
 
         if let Some(Part { state, number, count }) = layout.share.as_ref().map(|share| share.part) {
             outln!(

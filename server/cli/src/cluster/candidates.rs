@@ -7,7 +7,7 @@ use serde_json::json;
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::outln;
 use strandline_replication::cluster::RuleStage;
-use strandline_server::monitor::status::{PrefixUsage, Snapshot};
+use strandline_server::monitor::status::{PrefixUsage, Snapshot, prefix_word};
 
 use super::Target;
 
@@ -101,7 +101,10 @@ fn suggestions<'a>(prefixes: &[&'a PrefixUsage]) -> Vec<&'a str> {
 }
 
 fn table(prefixes: &[&PrefixUsage]) -> Vec<String> {
-    let width = prefixes.iter().map(|usage| name_of(usage).len()).fold("prefix".len(), usize::max);
+    let width = prefixes
+        .iter()
+        .map(|usage| name_of(usage).chars().count())
+        .fold("prefix".len(), usize::max);
     let line = |[name, keys, size, rate, load, note]: [&str; 6]| {
         let line = format!("{name:<width$}  {keys:>13}  {size:>11}  {rate:>10}  {load:>4}  {note}");
         line.trim_end().to_owned()
@@ -125,7 +128,7 @@ fn name_of(usage: &PrefixUsage) -> String {
     match (usage.prefix.as_str(), usage.stage) {
         ("", None) => "(other keys)".to_owned(),
         ("", Some(_)) => "(all keys)".to_owned(),
-        (prefix, _) => prefix.to_owned(),
+        (prefix, _) => prefix_word(prefix),
     }
 }
 
@@ -137,7 +140,10 @@ fn note_of(usage: &PrefixUsage) -> String {
         Some(RuleStage::Together) => "gathered".to_owned(),
         None if usage.is_like_queues => "looks like queues".to_owned(),
         None if usage.longer.is_empty() => String::new(),
-        None => format!("includes {}", usage.longer.join(" ")),
+        None => {
+            let longer = usage.longer.iter().map(|prefix| prefix_word(prefix));
+            format!("includes {}", Vec::from_iter(longer).join(" "))
+        }
     }
 }
 

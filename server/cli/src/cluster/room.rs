@@ -3,7 +3,7 @@
 use indicatif::HumanBytes;
 use strandline_cli_common::error::{Error, Result};
 use strandline_replication::cluster::DEFAULT_DATABASE;
-use strandline_server::monitor::status::{GroupStatus, PrefixStatus, Snapshot};
+use strandline_server::monitor::status::{GroupStatus, PrefixStatus, Snapshot, quoted_prefix};
 
 /// Fails if a node would need more space than it has. The servers pace a gather by their free
 /// space anyway, but would then stop halfway, with little room left for clients.
@@ -29,9 +29,9 @@ pub(super) fn check_gather(snapshot: &Snapshot, status: &PrefixStatus) -> Result
         let need = home_bytes + arriving_bytes(snapshot, status, node.id);
         if need > room {
             let reason = format!(
-                "prefix '{}' was not gathered: node {} would need about {} more disk space, and \
+                "prefix {} was not gathered: node {} would need about {} more disk space, and \
                  has room for {}; enlarge its disk or delete keys first",
-                status.prefix,
+                quoted_prefix(&status.prefix),
                 node.id,
                 HumanBytes(need),
                 HumanBytes(room)

@@ -11,11 +11,12 @@ use serde::Deserialize;
 use strandline_cli_common::error::Result;
 use strandline_cli_common::outln;
 use strandline_client::Reply;
+use strandline_disk::text::escaped;
 use strandline_redis::moves::Progress;
 use strandline_replication::cluster::{DEFAULT_DATABASE, RuleStage, SlotSet};
 use strandline_server::monitor::status::{
     Backlog, GroupStatus, LoadReport, Member, MoveStatus, NodeStatus, PrefixStatus, PrefixUsage,
-    Snapshot, VersionStatus,
+    Snapshot, VersionStatus, quoted_prefix,
 };
 
 use super::Target;
@@ -173,14 +174,15 @@ fn lines(snapshot: &Snapshot, problems: &[Problem]) -> Vec<String> {
     }
 
     lines.extend(snapshot.moves.iter().map(move_line));
-    lines
+    // A line break in a path or a name must not start what looks like another line of the status.
+    lines.iter().map(|line| escaped(line).into_owned()).collect()
 }
 
 /// Describes the stage of a prefix and where its keys are.
 pub(super) fn describe_prefix(status: &PrefixStatus) -> String {
-    let mut line = format!("'{}'", status.prefix);
+    let mut line = quoted_prefix(&status.prefix);
     if !status.until.is_empty() {
-        line += &format!(" until '{}'", status.until);
+        line += &format!(" until {}", quoted_prefix(&status.until));
     }
     if status.database != DEFAULT_DATABASE {
         line += &format!(" of {}", status.database);
@@ -203,7 +205,8 @@ fn describe_usage(usage: &PrefixUsage) -> String {
     let place =
         if database == DEFAULT_DATABASE { String::new() } else { format!(" of {database}") };
     let load = describe_prefix_load(usage);
-    format!("'{prefix}'{place}: about {keys} keys, {}{load}", HumanBytes(*bytes))
+    let prefix = quoted_prefix(prefix);
+    format!("{prefix}{place}: about {keys} keys, {}{load}", HumanBytes(*bytes))
 }
 
 fn describe_prefix_load(usage: &PrefixUsage) -> String {

@@ -55,10 +55,10 @@ impl SettingFlags {
     }
 }
 
-/// Returns the environment variables that are valid UTF-8.
+/// Returns the environment variables. Bytes that are not UTF-8 become U+FFFD.
 pub(crate) fn environment() -> impl Iterator<Item = (String, String)> {
-    std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+    let text = |word: OsString| word.to_string_lossy().into_owned();
+    std::env::vars_os().map(move |(name, value)| (text(name), text(value)))
 }
 
 impl clap::Args for SettingFlags {

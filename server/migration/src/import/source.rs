@@ -197,7 +197,17 @@ impl Endpoint {
 fn read_password(path: &Path) -> Result<Vec<u8>> {
     let failed = |source| Error::Path { operation: "read", path: path.into(), source };
     let lines = fs::File::open(path).and_then(text::read).map_err(failed)?;
-    Ok(text::check(lines.lines().next().unwrap_or_default()).map_err(failed)?.into())
+    let password = text::check(lines.lines().next().unwrap_or_default()).map_err(failed)?;
+
+    // The server's refusal would not point to the file.
+    let problem = if password.is_empty() {
+        "is empty, but must be the password"
+    } else if password.trim() != password {
+        "starts or ends with white space; remove it, or percent-encode such a password in the URL"
+    } else {
+        return Ok(password.into());
+    };
+    Err(Error::Usage { reason: format!("the first line of {} {problem}", path.display()) })
 }
 
 /// The nodes through which a source can be reached. Only a Strandline cluster has several.
@@ -521,6 +531,20 @@ mod tests {
             assert_eq!(login, Some(Login { user, password: b"p@ss".into() }));
         }
         assert!(parse("redis://u:p@db").is_err() && parse("dump.rdb").is_err());
+    }
+
+    #[test]
+    fn a_password_file_with_a_likely_mistake_is_named() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "tide\r").unwrap();
+        assert_eq!(read_password(file.path()).unwrap(), b"tide");
+
+        for (text, cause) in [("", "is empty"), ("\ntide", "is empty"), ("tide \n", "white space")]
+        {
+            fs::write(&file, text).unwrap();
+            let error = read_password(file.path()).unwrap_err().to_string();
+            assert!(error.contains(cause) && error.contains(file.path().to_str().unwrap()));
+        }
     }
 
     #[test]

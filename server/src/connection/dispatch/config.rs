@@ -209,21 +209,12 @@ fn stored_form(server: &Server, changes: &[(String, String)]) -> Result<Vec<Stri
         let value = match (setting.name, changed.get(setting.name)) {
             // Tools write back what they have read, which must not become the password.
             (REQUIREPASS, text) if current.password_hash() == Some(text) => continue,
-            (REQUIREPASS, text) if is_hash(text) => text.to_owned(),
-            (REQUIREPASS, text) if !text.is_empty() => {
-                format!("#{}", acl::hash_password(text.as_bytes()))
-            }
+            (REQUIREPASS, _) => changed.password_rule().unwrap_or_default(),
             (_, text) => text.to_owned(),
         };
         arguments.extend([setting.name.to_owned(), value]);
     }
     Ok(arguments)
-}
-
-/// Returns whether a value of `requirepass` has the form in which `CONFIG GET` shows it.
-fn is_hash(text: &str) -> bool {
-    let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-    text.strip_prefix('#').is_some_and(|hash| hash.len() == 64 && hash.bytes().all(is_digit))
 }
 
 fn unset(server: &Server, context: &Context<'_>, args: Args<'_>, is_for_all: bool) -> Result {

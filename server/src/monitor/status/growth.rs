@@ -161,7 +161,8 @@ fn stall_of(snapshot: &Snapshot, status: &PrefixStatus) -> Option<Event> {
         _ => return None,
     };
 
-    let reason = format!("prefix '{}' {state}; {}", status.prefix, status.advice.as_ref()?);
+    let prefix = super::quoted_prefix(&status.prefix);
+    let reason = format!("prefix {prefix} {state}; {}", status.advice.as_ref()?);
     (home.unchanged_s >= limit_s).then_some(Event::SpreadStalled { group, reason })
 }
 

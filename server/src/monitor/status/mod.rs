@@ -41,7 +41,7 @@ pub use crate::replicaof::Link;
 pub use prefixes::{BlockReport, PrefixShare, PrefixStatus};
 pub use problems::Problem;
 pub use report::{EngineReport, Member, NodeReport, ReplicaReport, RoomWait};
-pub use usage::{LoadReport, PrefixUsage};
+pub use usage::{LoadReport, PrefixUsage, prefix_word, quoted_prefix};
 
 /// The replacement for the name of a key.
 const HIDDEN: &str = "(hidden from this user)";

@@ -239,6 +239,22 @@ fn from_status(text: &str) -> Vec<u8> {
     split_words(format!("\"{text}\"").as_bytes()).unwrap_or_default().concat()
 }
 
+/// Turns a prefix as the status has it into a word for a shell, with quotes only if it needs them.
+pub fn prefix_word(prefix: &str) -> String {
+    let bytes = from_status(prefix);
+    let is_plain = |letter: char| letter.is_alphanumeric() || ":-_./".contains(letter);
+    match str::from_utf8(&bytes) {
+        Ok(text) if !text.is_empty() && text.chars().all(is_plain) => text.to_owned(),
+        _ => quoted(OsStr::from_bytes(&bytes)),
+    }
+}
+
+/// Like [`prefix_word`], but always with quotes, for use in a sentence.
+pub fn quoted_prefix(prefix: &str) -> String {
+    let word = prefix_word(prefix);
+    if word.contains(['\'', '"']) { word } else { format!("'{word}'") }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -260,6 +276,19 @@ mod tests {
                 " --yes",
             );
             assert_eq!(command, format!("strandline cluster spread {expected}"));
+        }
+    }
+
+    #[test]
+    fn a_prefix_is_shown_as_it_must_be_typed() {
+        for (prefix, word, in_quotes) in [
+            ("crème:", "crème:", "'crème:'"),
+            ("a b", "'a b'", "'a b'"),
+            (r"App\Job", r#""App\\Job""#, r#""App\\Job""#),
+            ("a\nb", r"$'a\nb'", r"$'a\nb'"),
+        ] {
+            let prefix = for_status(prefix.as_bytes());
+            assert_eq!([prefix_word(&prefix), quoted_prefix(&prefix)], [word, in_quotes]);
         }
     }
 }

@@ -43,6 +43,12 @@ fn the_status_checks_the_machine_and_the_backup_target() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn a_restart_or_a_restore_keeps_the_password() {
+    transcript::run("operations", "passwords");
+}
+
+#[test]
 fn settings_take_effect_or_are_refused() {
     transcript::run("operations", "settings");
 }
