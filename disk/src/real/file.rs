@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 #[cfg(unix)]
 use super::orphaned_writes;
 use super::path_check::PathCheck;
+use super::recent_volume::RecentVolume;
 use super::transfer::write_fully;
 use crate::blocking;
 use crate::budget::{IoBudget, Operation};
@@ -84,6 +85,8 @@ pub(crate) struct RealFile {
     path_check: Option<PathCheck>,
     /// Counts the slow operations. The files of a probe have none.
     device: Option<Arc<IoBudget>>,
+    /// Counts the space that the file takes. The files of a probe have none.
+    volume: Option<Arc<RecentVolume>>,
 }
 
 impl Drop for RealFile {
@@ -97,9 +100,16 @@ impl Drop for RealFile {
 }
 
 impl RealFile {
-    pub(super) fn on_device(mut self, device: &Arc<IoBudget>) -> Self {
+    pub(super) fn on_device(mut self, device: &Arc<IoBudget>, volume: &Arc<RecentVolume>) -> Self {
         self.device = Some(Arc::clone(device));
+        self.volume = Some(Arc::clone(volume));
         self
+    }
+
+    fn note_growth(&self, len: u64) {
+        if let Some(volume) = &self.volume {
+            volume.note_growth(len);
+        }
     }
 
     #[track_caller]
@@ -144,7 +154,17 @@ impl RealFile {
         let is_marked = AtomicBool::new(false);
 
         LOG_FILES.fetch_add(usize::from(log), Ordering::Relaxed);
-        Ok(Self { file, is_marked, path, log, direct, access, path_check, device: None })
+        Ok(Self {
+            file,
+            is_marked,
+            path,
+            log,
+            direct,
+            access,
+            path_check,
+            device: None,
+            volume: None,
+        })
     }
 
     /// Returns the file of a durable write, after checking the write's alignment.
@@ -218,9 +238,13 @@ impl RealFile {
 
     /// Reserves the first `len` bytes. Returns false if the file system cannot do that.
     fn fallocate(&self, len: u64) -> Result<bool> {
+        let growth = len.saturating_sub(self.len()?);
         loop {
             match platform::fallocate(&self.file, len) {
-                Ok(()) => return Ok(true),
+                Ok(()) => {
+                    self.note_growth(growth);
+                    return Ok(true);
+                }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(false),
                 Err(error) => return Err(io_error("allocate", &self.path, len, error)),
@@ -342,6 +366,7 @@ impl File for RealFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()> {
         let _operation = self.begin("write");
+        self.note_growth(bytes.len() as u64);
         if !self.direct {
             return self.write_aligned(bytes, offset);
         }

@@ -162,7 +162,7 @@ impl Disk for RealDisk {
             return Ok(Arc::new(ImmutableFile::open(&self.root, path, reopenings)?));
         }
         let open = || RealFile::open(&self.root.resolve(path)?, mode, self.access);
-        Ok(Arc::new(with_descriptor(open)?.on_device(&self.io_budget)))
+        Ok(Arc::new(with_descriptor(open)?.on_device(&self.io_budget, &self.recent_volume)))
     }
 
     fn exists(&self, path: &Path) -> Result<bool> {
@@ -225,12 +225,7 @@ impl Disk for RealDisk {
             // Some network and FUSE file systems report a size of zero.
             (volume.total > 0).then_some(volume)
         };
-
-        if blocking::is_allowed() && !self.recent_volume.is_slow(dir) {
-            self.recent_volume.measure(dir, ask)
-        } else {
-            self.recent_volume.get(dir, ask)
-        }
+        self.recent_volume.get(dir, ask)
     }
 
     fn mount_of(&self, dir: &Path) -> Option<Mount> {
