@@ -18,14 +18,20 @@
 //! The lists are stored because a restore cannot derive them: a later version of a state machine
 //! may skip a write that changes nothing, and must still restore the backup.
 //!
+//! A list has every key that got a value. A restore therefore also lists the keys that its replay
+//! has written, and fails the check if one that the backup does not list has got another value.
+//!
 //! ```text
 //! list    | probe | probe | ...
 //! probe   | kind (1) | keyspace (4) | length (4) | key |
 //! ```
 
+use std::cmp::Ordering;
+use std::collections::VecDeque;
+
 use sha2::{Digest, Sha256};
 use strandline_disk::Pacer;
-use strandline_engine::{Index, KeyspaceId, Range, Read, View};
+use strandline_engine::{Index, KeyspaceId, Range, Read, View, WrittenKeys};
 
 use crate::Result;
 use crate::format::{Base, CHUNK_LEN, Invalid};
@@ -139,6 +145,75 @@ impl<'a> Checker<'a> {
 
     pub(crate) fn finish(self) -> u64 {
         self.hash.finish()
+    }
+}
+
+/// Repeats a check on a restored store.
+pub(crate) struct ReplayChecker<'a> {
+    checker: Checker<'a>,
+    /// The state at the previous check, or that of the base.
+    before: &'a View,
+    /// The keys that the replay has written since. Like those of the lists, they ascend.
+    written: WrittenKeys,
+    /// The part of the current slice of `written` that no probe has passed yet.
+    slice: VecDeque<(KeyspaceId, Vec<u8>)>,
+    /// Replicas need not agree on the contents of any other keyspace.
+    keyspaces: Vec<KeyspaceId>,
+}
+
+impl<'a> ReplayChecker<'a> {
+    pub(crate) fn new(before: &'a View, view: &'a View) -> Result<Self> {
+        Ok(Self {
+            checker: Checker::new(view),
+            before,
+            written: view.written_after(before.index())?,
+            slice: VecDeque::new(),
+            keyspaces: view.keyspaces().into_iter().map(|(id, _)| id).collect(),
+        })
+    }
+
+    /// Reads the next probe of the lists.
+    pub(crate) fn read(&mut self, probe: Probe<'_>) -> Result<()> {
+        if probe.kind == GET {
+            self.pass_written(Some((probe.keyspace, probe.key)))?;
+        }
+        self.checker.read(probe).map(drop)
+    }
+
+    pub(crate) fn finish(mut self) -> Result<u64> {
+        self.pass_written(None)?;
+        Ok(self.checker.finish())
+    }
+
+    /// Examines the written keys up to the `listed` one, or all that are left.
+    fn pass_written(&mut self, listed: Option<(KeyspaceId, &[u8])>) -> Result<()> {
+        loop {
+            let Some((keyspace, key)) = self.slice.front() else {
+                let Some(next) = self.written.next_slice(Pacer::SLICE_LEN)? else { return Ok(()) };
+                self.slice = next.into();
+                continue;
+            };
+
+            match listed.map_or(Ordering::Less, |listed| (*keyspace, &key[..]).cmp(&listed)) {
+                Ordering::Greater => return Ok(()),
+                // The backup has not hashed this pair, so adding it changes the result.
+                Ordering::Less if self.has_new_value(*keyspace, key)? => {
+                    self.checker.read(Probe { kind: GET, keyspace: *keyspace, key })?;
+                }
+                Ordering::Less | Ordering::Equal => {}
+            }
+            self.slice.pop_front();
+        }
+    }
+
+    /// A key that is missing now proves nothing, because compaction may have dropped its deletion
+    /// before the backup listed it. A later version may also add a write that changes nothing.
+    fn has_new_value(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<bool> {
+        if self.keyspaces.binary_search(&keyspace).is_err() {
+            return Ok(false);
+        }
+        let Some(value) = self.checker.view.get(keyspace, key)? else { return Ok(false) };
+        Ok(self.before.get(keyspace, key)?.is_none_or(|old| old[..] != value[..]))
     }
 }
 

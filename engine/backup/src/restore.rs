@@ -28,7 +28,7 @@ use strandline_engine::{
     InstallProgress, KeyspaceId, RESTORING_FILE, Range, Read, StateMachine, discard_entry,
 };
 
-use crate::digest::{self, Checker, Probe};
+use crate::digest::{self, Probe, ReplayChecker};
 use crate::format::{
     self, Base, CHUNK_LEN, CHUNKS, Invalid, Manifest, NO_FINGERPRINT, SegmentName,
 };
@@ -542,9 +542,10 @@ impl Replay<'_> {
 
         let mut found = digest::of_base(base);
         for check in checks {
+            let before = self.db.view();
             self.apply(run, check.index, NO_TIME_LIMIT)?;
             let view = self.db.view();
-            let mut checker = Checker::new(&view);
+            let mut checker = ReplayChecker::new(&before, &view)?;
             for hash in &check.keys {
                 self.lease.keep(self.progress)?;
                 let invalid = |why| self.archive.invalid(&format!("{CHUNKS}/{hash}"), why);
@@ -554,7 +555,7 @@ impl Replay<'_> {
                     checker.read(Probe::decode(&mut rest).map_err(invalid)?)?;
                 }
             }
-            found = digest::extend(found, view.index().0, checker.finish());
+            found = digest::extend(found, view.index().0, checker.finish()?);
         }
         Ok(found)
     }
