@@ -80,6 +80,7 @@ pub mod reserve;
 pub mod simulated;
 #[doc(hidden)]
 pub mod sync;
+mod sync_batch;
 mod system_files;
 #[doc(hidden)]
 pub mod text;
@@ -104,6 +105,7 @@ pub use real::probe::{
 };
 pub use real::sync_method::WriterThreads;
 pub use simulated::SimulatedDisk;
+pub use sync_batch::SyncBatch;
 pub use system_files::is_system_file;
 pub use windows_names::{finish_removals, flush_name, flush_names, is_tombstone, remove_name};
 
@@ -138,6 +140,13 @@ pub enum OpenMode {
 pub trait Disk: Send + Sync + fmt::Debug {
     /// Creates a directory and its missing parents, and syncs each new directory entry.
     fn create_dir_all(&self, dir: &Path) -> Result<()>;
+    /// Creates a directory in an existing one. It is durable once the caller has synced that parent.
+    ///
+    /// This is for a tree that is marked as incomplete. Elsewhere, a later
+    /// [`create_dir_all`](Disk::create_dir_all) would sync only the deepest directory that it finds.
+    fn create_dir(&self, dir: &Path) -> Result<()> {
+        self.create_dir_all(dir)
+    }
     /// Returns the names in a directory, sorted.
     fn list(&self, dir: &Path) -> Result<Vec<String>>;
     /// Opens or creates a file.
@@ -200,8 +209,8 @@ pub trait Disk: Send + Sync + fmt::Debug {
     fn has_windows_rules(&self) -> bool {
         false
     }
-    /// Returns the number of threads worth using for parallel reads. It is 1 on a disk where the
-    /// order of reads must be deterministic.
+    /// Returns the number of threads worth using for parallel reads or syncs. It is 1 on a disk
+    /// where the order of operations must be deterministic.
     fn readers_max(&self) -> usize {
         1
     }

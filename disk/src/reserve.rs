@@ -569,6 +569,10 @@ impl Disk for ReservedDisk {
         self.reserve.retry(0, || self.inner.create_dir_all(dir))
     }
 
+    fn create_dir(&self, dir: &Path) -> Result<()> {
+        self.reserve.retry(0, || self.inner.create_dir(dir))
+    }
+
     fn list(&self, dir: &Path) -> Result<Vec<String>> {
         self.inner.list(dir)
     }

@@ -104,22 +104,56 @@ fn an_interrupted_checkpoint_is_refused_unless_it_is_complete_or_has_left_nothin
     let source = engine::Engine::open_on_disk(SimulatedDisk::new(0), dir, options.clone()).unwrap();
     source.create_keyspace("moons").unwrap();
 
-    for operation in 1.. {
-        let disk = SimulatedDisk::new(operation);
-        disk.fail_at(operation, Fault::PowerCut);
-        let is_complete = source.checkpoint_to(disk.mount(), dir, Default::default(), true).is_ok();
-        let was_cut = disk.restart().is_some();
-        disk.clear_faults();
+    for threads in [1, 4] {
+        for operation in 1.. {
+            let disk = SimulatedDisk::new(operation);
+            disk.set_readers_max(threads);
+            disk.fail_at(operation, Fault::PowerCut);
+            let written = source.checkpoint_to(disk.mount(), dir, Default::default(), true);
+            let was_cut = disk.restart().is_some();
+            disk.clear_faults();
 
-        let disk = disk.mount();
-        let is_refused = engine::Engine::refuse_incomplete_restore(&*disk, dir).is_err();
-        assert!(!(is_complete && is_refused));
-        if !is_refused && disk.list(dir).is_ok_and(|names| !names.is_empty()) {
-            let copy = engine::Engine::open_on_disk(disk, dir, options.clone()).unwrap();
-            assert!(copy.keyspace("moons").is_some(), "power cut at operation {operation}");
+            let disk = disk.mount();
+            let is_refused = engine::Engine::refuse_incomplete_restore(&*disk, dir).is_err();
+            assert!(!(written.is_ok() && is_refused));
+            if !is_refused && disk.list(dir).is_ok_and(|names| !names.is_empty()) {
+                let copy = engine::Engine::open_on_disk(disk, dir, options.clone()).unwrap();
+                assert!(copy.keyspace("moons").is_some(), "power cut at operation {operation}");
+            }
+            if !was_cut {
+                written.unwrap();
+                break;
+            }
         }
-        if !was_cut {
-            return assert!(is_complete);
+    }
+}
+
+#[test]
+fn a_store_whose_files_are_created_side_by_side_opens_after_a_fault_at_any_operation() {
+    let open = |disk: &SimulatedDisk| {
+        let mut options = engine::EngineOptions::default();
+        options.wal.defer_preallocation = true;
+        engine::Engine::open_on_disk(disk.mount(), "/db".as_ref(), options)
+    };
+    let keyspace = engine::KeyspaceId::DEFAULT;
+
+    // Opening takes fewer operations than these, so the last faults hit the write or the closing.
+    for operation in 0..80 {
+        for fault in [Fault::PowerCut, Fault::Kill, Fault::Enospc] {
+            let disk = SimulatedDisk::new(operation);
+            disk.set_readers_max(4);
+            disk.fail_at(operation, fault);
+            let is_written = open(&disk).and_then(|db| db.put(keyspace, b"first", b"")).is_ok();
+            disk.restart();
+            disk.clear_faults();
+
+            let db = open(&disk).unwrap();
+            db.put(keyspace, b"second", b"").unwrap();
+            disk.power_cut();
+            drop(db);
+            let db = open(&disk).unwrap();
+            let has = |name: &[u8]| db.get(keyspace, name).unwrap().is_some();
+            assert!(has(b"second") && (has(b"first") || !is_written), "{fault:?} at {operation}");
         }
     }
 }

@@ -40,6 +40,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use self::directory::Directories;
 use self::file::{Access, RealFile};
 use self::immutable::ImmutableFile;
 use self::immutable::descriptors::{descriptor_share, with_descriptor};
@@ -68,6 +69,7 @@ pub struct RealDisk {
     dir: PathBuf,
     /// Resolves paths.
     root: Arc<Root>,
+    directories: Arc<Directories>,
     /// How files are opened and durable writes are made.
     access: Access,
     /// The reason for choosing this sync method.
@@ -96,22 +98,24 @@ impl RealDisk {
     /// does not work in `dir`. Returns [`Error::Io`](crate::Error::Io) if the directory cannot be
     /// created or written to.
     pub fn open(dir: &Path, wanted: Option<SyncMethod>) -> Result<RealDisk> {
+        let directories = Arc::new(Directories::default());
         let (sync_method, alignment, why) = match wanted {
             Some(SyncMethod::PortableFsync) => {
                 (SyncMethod::PortableFsync, SECTOR, "it was requested".into())
             }
             Some(sync_method) => {
-                directory::create_all(dir)?;
+                directories.create_all(dir)?;
                 (sync_method, probe::check(dir, sync_method)?, "it was requested".into())
             }
             None => {
-                directory::create_all(dir)?;
+                directories.create_all(dir)?;
                 probe::probe_quickly(dir)?
             }
         };
         Ok(RealDisk {
             dir: dir.to_path_buf(),
             root: Arc::new(Root::new(dir)),
+            directories,
             access: Access::of(sync_method, alignment),
             why,
             is_probed: wanted.is_none(),
@@ -140,7 +144,12 @@ impl Lock for BoundLock {}
 impl Disk for RealDisk {
     fn create_dir_all(&self, dir: &Path) -> Result<()> {
         let _operation = self.io_budget.begin("create directory");
-        directory::create_all(&self.root.resolve(dir)?)
+        self.directories.create_all(&self.root.resolve(dir)?)
+    }
+
+    fn create_dir(&self, dir: &Path) -> Result<()> {
+        let _operation = self.io_budget.begin("create directory");
+        self.directories.create(&self.root.resolve(dir)?)
     }
 
     fn list(&self, dir: &Path) -> Result<Vec<String>> {
@@ -174,6 +183,7 @@ impl Disk for RealDisk {
         let _operation = self.io_budget.begin("rename");
         let source = self.root.resolve(from)?;
         let target = self.root.resolve(to)?;
+        self.directories.forget(&target);
         when_released(|| fs::rename(&source, &target))
             .map_err(|error| io_error("rename", from, 0, error))
     }

@@ -108,6 +108,12 @@ impl Disk for SimulatedDisk {
         state.names.create_directories(dir, durably).map_err(|error| call.error(error))
     }
 
+    fn create_dir(&self, dir: &Path) -> Result<()> {
+        self.operate(Operation::CreateDirectory, dir, |state| {
+            state.names.create_directories(dir, false)
+        })
+    }
+
     fn list(&self, dir: &Path) -> Result<Vec<String>> {
         self.operate(Operation::List, dir, |state| state.names.list(dir))
     }
@@ -190,6 +196,10 @@ impl Disk for SimulatedDisk {
 
     fn has_windows_rules(&self) -> bool {
         lock_state(&self.state).has_windows_rules
+    }
+
+    fn readers_max(&self) -> usize {
+        lock_state(&self.state).readers_max
     }
 
     fn slow_operations(&self) -> u64 {

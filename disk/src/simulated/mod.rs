@@ -385,6 +385,12 @@ impl SimulatedDisk {
         lock_state(&self.state).has_hard_links = has_hard_links;
     }
 
+    /// Sets how many threads may [work at once](super::Disk::readers_max), which is 1 by default.
+    /// With more, the order of operations differs between runs.
+    pub fn set_readers_max(&self, readers_max: usize) {
+        lock_state(&self.state).readers_max = readers_max;
+    }
+
     /// Returns whether the file system has hard links.
     pub fn has_hard_links(&self) -> bool {
         lock_state(&self.state).has_hard_links

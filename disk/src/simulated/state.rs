@@ -136,6 +136,7 @@ pub(super) struct DiskState {
     pub(super) has_hard_links: bool,
     /// Whether log files can reserve blocks that read as zeros.
     pub(super) reserves_zeros: bool,
+    pub(super) readers_max: usize,
     /// For each sector with a transient fault, the number of reads that will still fail.
     pub(super) transient_read_errors: BTreeMap<(FileId, usize), u32>,
     /// The offset to which the next durable write is misdirected.
@@ -186,6 +187,7 @@ impl DiskState {
             lying: false,
             has_hard_links: true,
             reserves_zeros: false,
+            readers_max: 1,
             transient_read_errors: BTreeMap::new(),
             misdirect: None,
             losable_writes: VecDeque::new(),

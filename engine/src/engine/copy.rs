@@ -2,16 +2,19 @@
 //!
 //! The directory of the copy is marked as incomplete before anything else is written there, and the
 //! mark is removed last. A crash therefore never leaves a partial copy that can be taken for a
-//! complete store. The order of the other files does not matter, so each is synced only once.
+//! complete store. The order of the other files does not matter, so a checkpoint creates
+//! all its files and directories first, and then syncs each of them once, side by side.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use strandline_disk::{Buffer, Disk, OpenMode, SimulatedDisk, flush_name, remove_name};
+use strandline_disk::{
+    Buffer, Disk, OpenMode, SimulatedDisk, SyncBatch, flush_name, parallel_map, remove_name,
+};
 use strandline_wal::{Lsn, Options as WalOptions, SegmentId, WATERMARK_FILE, Wal};
 
 use crate::manifest::read_file;
-use crate::{Engine, Error, Index, RESTORING_FILE, Result, log_dir, state_dir};
+use crate::{Engine, Error, GroupId, Index, RESTORING_FILE, Result, group_dir, log_dir, state_dir};
 
 /// How a copy that starts a history of its own differs from its original.
 #[derive(Debug)]
@@ -34,17 +37,22 @@ pub fn write_copy<T, E: From<Error>>(
     dir: &Path,
     fill: impl FnOnce() -> std::result::Result<T, E>,
 ) -> std::result::Result<T, E> {
+    check_empty(disk, dir)?;
     mark_incomplete(disk, dir)?;
     let filled = fill()?;
     mark_complete(disk, dir)?;
     Ok(filled)
 }
 
-fn mark_incomplete(disk: &dyn Disk, dir: &Path) -> Result<()> {
+fn check_empty(disk: &dyn Disk, dir: &Path) -> Result<()> {
     if disk.exists(dir)? && !disk.list(dir)?.is_empty() {
         let reason = format!("{} is not empty; name a new directory for the copy", dir.display());
         return Err(Error::InvalidOption { reason });
     }
+    Ok(())
+}
+
+fn mark_incomplete(disk: &dyn Disk, dir: &Path) -> Result<()> {
     let mark = dir.join(RESTORING_FILE);
     disk.create_dir_all(dir)?;
     disk.open(&mark, OpenMode::Create)?;
@@ -90,35 +98,55 @@ impl Engine {
         may_link: bool,
         history: impl FnOnce(Index) -> Option<NewHistory>,
     ) -> Result<Index> {
-        write_copy(&*disk, dir, || {
-            // The copy gets none of our WAL entries, so all earlier writes must be in tables.
-            let applied = self.applied();
-            self.flush()?;
-            let mut checkpoint = self.checkpoint();
-            let index = checkpoint.index();
-            assert!(index >= applied, "the copy has every write from before the call");
+        let disk = &*disk;
+        check_empty(disk, dir)?;
+        // The copy gets none of our WAL entries, so all earlier writes must be in tables. The flush
+        // and the mark are in different directories, so their syncs can overlap.
+        let applied = self.applied();
+        let steps: [&(dyn Fn() -> Result<()> + Sync); 2] =
+            [&|| self.flush(), &|| mark_incomplete(disk, dir)];
+        parallel_map(&steps, disk.readers_max(), |step| step())
+            .into_iter()
+            .collect::<Result<()>>()?;
 
-            let history = history(index);
-            if let Some(history) = &history {
-                checkpoint = checkpoint.skipping(history.skipped);
-            }
-            checkpoint.write_state(&*disk, &state_dir(dir), may_link)?;
+        let mut checkpoint = self.checkpoint();
+        let index = checkpoint.index();
+        assert!(index >= applied, "the copy has every write from before the call");
+        let history = history(index);
+        if let Some(history) = &history {
+            checkpoint = checkpoint.skipping(history.skipped);
+        }
 
-            let first_entry = history.map(|history| history.first_entry);
-            create_log(&*disk, &log_dir(dir), wal_options, checkpoint.index(), first_entry)?;
-            Ok(index)
-        })
+        // Nothing opens a marked directory, so no name in it needs to be durable before another.
+        let [state, log] = [state_dir(dir), log_dir(dir)];
+        let inner_dirs = [&GroupId::parent_dir(dir), &group_dir(dir), &state, &log];
+        for inner in inner_dirs {
+            disk.create_dir(inner)?;
+        }
+        let mut unsynced = SyncBatch::default();
+        checkpoint.write_state(disk, &state, may_link, &mut unsynced)?;
+        let first_entry = history.map(|history| history.first_entry);
+        create_log(disk, &log, wal_options, checkpoint.index(), first_entry, &mut unsynced)?;
+
+        unsynced.add_dir(dir);
+        for inner in inner_dirs {
+            unsynced.add_dir(inner);
+        }
+        unsynced.finish(disk)?;
+        mark_complete(disk, dir)?;
+        Ok(index)
     }
 }
 
-/// Durably creates a WAL in `dir` that continues after `flushed`, where the tables end (invariant
-/// E6).
+/// Writes a WAL to the empty directory `dir`, and adds its files to `unsynced`. It continues after
+/// `flushed`, where the tables end (invariant E6).
 fn create_log(
     disk: &dyn Disk,
     dir: &Path,
     options: WalOptions,
     flushed: Index,
     first_entry: Option<Vec<u8>>,
+    unsynced: &mut SyncBatch,
 ) -> Result<()> {
     // A WAL makes each of its steps durable before the next, which takes about 15 syncs here. So it
     // is built in memory, and only its finished files are written.
@@ -132,7 +160,6 @@ fn create_log(
     }
     wal.close()?;
 
-    disk.create_dir_all(dir)?;
     for name in memory.list(draft)? {
         let mode = match SegmentId::from_file_name(&name) {
             Some(_) => OpenMode::CreateLog,
@@ -143,7 +170,7 @@ fn create_log(
         let file = disk.open(&dir.join(name), mode)?;
         file.allocate(bytes.len() as u64)?;
         file.write_at(&bytes, 0)?;
-        file.sync()?;
+        unsynced.add_file(file);
     }
-    Ok(disk.sync_dir(dir)?)
+    Ok(())
 }

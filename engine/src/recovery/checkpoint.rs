@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use strandline_disk::{Disk, OpenMode, canary, flush_name};
+use strandline_disk::{Disk, OpenMode, SyncBatch, canary, flush_name};
 
 use crate::manifest::contents::Contents;
 use crate::manifest::replay::replay;
@@ -144,10 +144,16 @@ impl Checkpoint {
         Ok(Some(Value::new(bytes, start - from..end - from)))
     }
 
-    /// Durably writes the checkpoint to the empty directory `dir`, in the layout of a tree. A crash
-    /// can leave any part of it, so the caller must have marked the store as incomplete.
-    pub(crate) fn write_state(&self, disk: &dyn Disk, dir: &Path, may_link: bool) -> Result<()> {
-        disk.create_dir_all(dir)?;
+    /// Writes the checkpoint to the empty directory `dir`, in the layout of a tree. It is durable
+    /// once `unsynced` and `dir` are. A crash can leave any part of it, so the caller must have
+    /// marked the store as incomplete.
+    pub(crate) fn write_state(
+        &self,
+        disk: &dyn Disk,
+        dir: &Path,
+        may_link: bool,
+        unsynced: &mut SyncBatch,
+    ) -> Result<()> {
         for table in &self.tables {
             let path = dir.join(file_name(table.meta().id));
             // Linking fails across file systems, and on those without hard links.
@@ -164,9 +170,9 @@ impl Checkpoint {
         {
             let file = disk.open(&dir.join(name), OpenMode::Create)?;
             file.write_at(bytes, 0)?;
-            file.sync()?;
+            unsynced.add_file(file);
         }
-        Ok(disk.sync_dir(dir)?)
+        Ok(())
     }
 }
 

@@ -70,7 +70,9 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_disk::{Disk, DurableWrite, WriteQueue, canary, remove_name, write_now};
+use strandline_disk::{
+    Disk, DurableWrite, WriteQueue, canary, parallel_map, remove_name, write_now,
+};
 
 use self::discovery::{Discovery, arrange, discover};
 use self::scan::{Scan, scan, scan_over_corruption};
@@ -386,14 +388,10 @@ fn create(
         remove_name(disk, &segment.path, dir)?;
     }
 
-    // Create the watermark now, because the disk may be full when it is first saved. This also
-    // replaces one that an earlier log with the same id has left, which would prove a false loss.
     let log_id = options.new_log_id;
-    Watermark { log_id, sequence: 0, durable: Lsn(0) }.write(disk, dir)?;
-
     let id = SegmentId(free.iter().map(|segment| segment.id.0).max().unwrap_or(0) + 1);
     let (len, _) = options.segment_size_bounds();
-    let segment = create_segment(disk, dir, id, len, log_id, &mut unthrottled)?;
+    let (segment, spare) = create_files(disk, dir, options, (id, len))?;
 
     let header = SegmentHeader::initial(log_id, len);
     let file = segment.file.clone();
@@ -403,7 +401,7 @@ fn create(
     let active = LiveSegment::new(segment, header, Vec::new(), None);
     let recovered = Recovered {
         segments: SegmentSet::new(VecDeque::new(), active, FooterQueue::default()),
-        free: Vec::new(),
+        free: Vec::from_iter(spare),
         segment_size: len,
         next_offset: GROUPS_START,
         chain: 0,
@@ -413,4 +411,40 @@ fn create(
         watermark: None,
     };
     Ok((recovered, Recovery { closed: true, ..Recovery::default() }))
+}
+
+/// Creates the watermark and the first segment of a new log. Where threads may be used, the reserve
+/// segment is created at the same time, and returned too.
+///
+/// The order among these files does not matter. Until a segment has the first header, which follows
+/// all of them, a recovery finds no log and starts again.
+fn create_files(
+    disk: &dyn Disk,
+    dir: &Path,
+    options: &Options,
+    (first, len): (SegmentId, u64),
+) -> Result<(Segment, Option<Segment>)> {
+    let log_id = options.new_log_id;
+    // Create the watermark now, because the disk may be full when it is first saved. This also
+    // replaces one that an earlier log with the same id has left, which would prove a false loss.
+    let watermark = Watermark { log_id, sequence: 0, durable: Lsn(0) };
+    let create = |id: &Option<SegmentId>| match *id {
+        None => watermark.write(disk, dir).map(|()| None),
+        Some(id) => create_segment(disk, dir, id, len, log_id, &mut unthrottled).map(Some),
+    };
+
+    let threads = if options.background { disk.readers_max() } else { 1 };
+    let mut files = vec![None, Some(first)];
+    files.extend((threads > 1).then_some(Some(SegmentId(first.0 + 1))));
+    let mut created = parallel_map(&files, threads, create).into_iter();
+    let mut next = || created.next().unwrap_or(Ok(None));
+    next()?;
+
+    // A log opens without its reserve, so on a nearly full disk either segment will do.
+    match (next(), next()) {
+        (Ok(Some(segment)), other) | (other, Ok(Some(segment))) => {
+            Ok((segment, other.ok().flatten()))
+        }
+        (failed, _) => Err(failed.expect_err("a segment was asked for")),
+    }
 }
