@@ -22,9 +22,9 @@
 //! ```
 //!
 //! To have a store back itself up on a schedule, open it with
-//! [`Options::backups`](crate::Options::backups). The calls of this module block, and no thread
-//! outlives one. [`Archiver::archive`] returns the `Archive`, which lists, verifies and prunes
-//! backups.
+//! [`Options::backups`](crate::Options::backups). The calls of this module block, and no work
+//! continues between them. [`Archiver::archive`] returns the `Archive`, which lists, verifies and
+//! prunes backups.
 //!
 //! The calls return this module's [`Error`], which `?` turns into a
 //! [`strandline::Error`](crate::Error).

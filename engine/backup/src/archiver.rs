@@ -769,8 +769,8 @@ impl Archiver {
     /// Checks that every object of a backup exists and is durable.
     fn check_complete(&self, manifest: &Manifest) -> Result<()> {
         self.check_listed(manifest, manifest.index)?;
-        // The backup may reuse objects of a writer that was killed before it synced their
-        // directory.
+        // New chunks are only staged. The backup may also reuse objects of a writer that was killed
+        // before it synced their directory.
         for dir in [CHUNKS, LOG] {
             self.archive.target.sync(dir)?;
         }
@@ -1102,7 +1102,8 @@ impl Archiver {
 
     fn put(&mut self, key: &str, bytes: Vec<u8>) -> Result<()> {
         self.uploaded_bytes += bytes.len() as u64;
-        upload::put(self.source.engine(), &self.archive, key, bytes.into())
+        upload::check_room(self.source.engine(), &self.archive, key, bytes.len())?;
+        self.archive.target.put(key, bytes)
     }
 
     /// Returns the fingerprint of a committed entry, or `NO_FINGERPRINT` if the log lacks it.

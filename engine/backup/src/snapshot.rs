@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use strandline_disk::Pacer;
 use strandline_engine::{Checkpoint, CheckpointFile, Engine, Index, View};
 
 use crate::{Error, Result, digest};
@@ -125,7 +126,9 @@ struct Reader {
 impl Reader {
     fn run(self, view: View, since: Index) {
         let between = |list| self.hand_over(&view, list);
-        let result = digest::check_changes(&view, since, self.db.pacer(), between);
+        // Changes that are still in memory are read without the disk, and so need no pauses.
+        let pacer = if self.db.flushed() > since { self.db.pacer() } else { Pacer::default() };
+        let result = digest::check_changes(&view, since, pacer, between);
         drop(view);
         let has_failed = result.is_err();
         // The backup may have failed meanwhile.

@@ -41,7 +41,10 @@ impl Uploader {
         let hash = self.archive.target.chunk_name(&bytes);
         if self.present().insert(hash.clone()) {
             self.uploaded_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-            put(&self.db, &self.archive, &format!("{CHUNKS}/{hash}"), bytes)?;
+            let key = format!("{CHUNKS}/{hash}");
+            check_room(&self.db, &self.archive, &key, bytes.len())?;
+            // Only a manifest needs a chunk, and the directory is synced once before that.
+            self.archive.target.stage(&key, bytes)?;
         }
         Ok(hash)
     }
@@ -98,11 +101,11 @@ impl Uploader {
     }
 }
 
-/// Writes an object, unless that would take needed space from the store's own disk. A target can be
-/// on that disk by accident, if its volume is not mounted.
-pub(crate) fn put(db: &Engine, archive: &Archive, key: &str, bytes: Value) -> Result<()> {
+/// Fails if an object of `len` bytes would take needed space from the store's own disk. A target can
+/// be on that disk by accident, if its volume is not mounted.
+pub(crate) fn check_room(db: &Engine, archive: &Archive, key: &str, len: usize) -> Result<()> {
     // Other chunks may be on their way too.
-    let len = (bytes.len() * archive.target.width()) as u64;
+    let len = (len * archive.target.width()) as u64;
     if let Some(reserve) = db.reserve()
         && (reserve.is_low() || reserve.spare() < reserve.working_space() + len)
         && archive.target.shares_volume(reserve.dir())
@@ -110,5 +113,5 @@ pub(crate) fn put(db: &Engine, archive: &Archive, key: &str, bytes: Value) -> Re
         let reason = "it is on the same disk as the data, which needs the remaining space".into();
         return Err(Error::Target { operation: "write", url: archive.target.url_of(key), reason });
     }
-    archive.target.put(key, bytes)
+    Ok(())
 }

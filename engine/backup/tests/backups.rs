@@ -18,7 +18,7 @@ use strandline_backup::{
     Archive, Archiver, Backup, Created, Embedded, Error, Point, Progress, Restore, Restored,
     Result, Retention, Source, Target, details_at,
 };
-use strandline_disk::simulated::{Fault, Random};
+use strandline_disk::simulated::{Fault, Random, Survival};
 use strandline_disk::{Disk, SimulatedDisk, replace_file};
 use strandline_engine::{
     Batch, Durability, Engine, EngineOptions, GroupId, Index, KeyspaceId, Range, with_reserve,
@@ -516,6 +516,53 @@ fn an_interrupted_backup_leaves_the_earlier_ones_restorable() {
     });
 }
 
+/// A writer syncs the name of a directory only while that is empty, and the names of the chunks only
+/// once. A killed writer may have left either unsynced.
+#[test]
+#[ignore = "slow"]
+fn a_backup_survives_a_power_cut_whatever_the_first_writer_has_left_unsynced() {
+    for has_windows_rules in [false, true] {
+        let db = open(&SimulatedDisk::new(1));
+        let target = SimulatedDisk::new(2);
+        target.set_windows_rules(has_windows_rules);
+        target.set_survival(Survival::NOTHING);
+        let backup = |target: &Arc<_>| archiver(&db, target).backup(&Progress::default());
+
+        // The first backup creates most directories, and the second that of the log.
+        for keys in [0..40, 5..6] {
+            write(&db, keys);
+            with_each_fault(&target, backup, |target, _| {
+                let next = Saved::of(&db, backup(target).unwrap());
+                target.power_cut();
+                assert_restorable(&archive(target), &[next]);
+                assert_eq!(
+                    restore(&archive(target), &Point::Latest).unwrap(),
+                    db.digest().unwrap()
+                );
+            });
+            backup(&target).unwrap();
+        }
+    }
+}
+
+#[test]
+fn the_chunks_of_a_backup_share_one_sync_of_their_directory() {
+    let db = open(&SimulatedDisk::new(1));
+    let target = SimulatedDisk::new(2);
+    for key in 0..3 {
+        write(&db, key..key + 1);
+        db.flush().unwrap();
+    }
+    let created = archiver(&db, &target).backup(&Progress::default()).unwrap();
+
+    // The others are for the log, the manifest, and the tip before and after that.
+    assert!(target.list(Path::new("/backups/store-1/group-1/chunks")).unwrap().len() > 1);
+    assert_eq!(target.counters().directory_syncs, 5);
+    target.set_survival(Survival::NOTHING);
+    target.power_cut();
+    assert_restorable(&archive(&target), &[Saved::of(&db, created)]);
+}
+
 #[test]
 fn interrupted_pruning_leaves_every_listed_backup_restorable() {
     let (db, target, backups) = history();
@@ -986,6 +1033,83 @@ mod digests {
                 }
             }
         }
+    }
+
+    /// Executes commands like [`Skipping`], and then puts one more pair.
+    struct Adding(&'static str, &'static str);
+
+    impl StateMachine for Adding {
+        fn apply(
+            &mut self,
+            entry: &Entry<'_>,
+            changes: &mut Changes<'_>,
+        ) -> strandline_engine::Result<()> {
+            Skipping("").apply(entry, changes)?;
+            if entry.command != b"p000050" {
+                return Ok(());
+            }
+            changes.put(KeyspaceId::DEFAULT, self.0.as_bytes(), self.1.as_bytes())
+        }
+    }
+
+    /// Regression: a restore read only the keys that the original had written.
+    #[test]
+    fn a_replay_that_changes_another_key_is_refused() {
+        let target = SimulatedDisk::new(2);
+        let machine = Box::new(Skipping(""));
+        let db = Engine::open_with(SimulatedDisk::new(1), Path::new(DIR), options(), machine);
+        let db = db.unwrap();
+        let mut archiver = archiver(&db, &target);
+        write(&db, 0..100);
+        db.put(KeyspaceId::DEFAULT, b"old", b"same").unwrap();
+        archiver.backup(&Progress::default()).unwrap();
+
+        for commands in [&["p000010", "p000050", "p000090", "r00002"][..], &["p000060"]] {
+            for command in commands {
+                let header = EntryHeader::of_kind(EntryKind::COMMAND).encode();
+                let entry = [&header[..], command.as_bytes()].concat();
+                db.wait(db.append(&[&entry], Durability::Disk).unwrap()).unwrap();
+            }
+            archiver.backup(&Progress::default()).unwrap();
+        }
+
+        // The extra key sorts before, among or after the listed ones, and may be in the base.
+        for (key, value, is_harmless) in [
+            ("", "extra", false),
+            ("000030", "extra", false),
+            ("000050 ", "", false),
+            ("z", "extra", false),
+            ("old", "other", false),
+            ("old", "same", true),
+            ("000025", "deleted with its range", true),
+        ] {
+            let restore = Restore::begin(SimulatedDisk::new(3), Path::new(DIR)).unwrap();
+            let machine = |_: &Backup| Ok(Some(Box::new(Adding(key, value)) as _));
+            let progress = Progress::default();
+            match restore.group(&archive(&target), &Point::Latest, options(), machine, &progress) {
+                Ok(_) => assert!(is_harmless, "{key}"),
+                Err(Error::DigestMismatch { .. }) => assert!(!is_harmless, "{key}"),
+                Err(error) => panic!("{error}"),
+            }
+        }
+    }
+
+    /// The restore sees such a deletion, although no list has its key.
+    #[test]
+    fn a_deletion_that_compaction_has_dropped_is_restored() {
+        let db = open(&SimulatedDisk::new(1));
+        let target = SimulatedDisk::new(2);
+        let mut archiver = archiver(&db, &target);
+        write(&db, 0..100);
+        archiver.backup(&Progress::default()).unwrap();
+
+        write(&db, 200..201);
+        for key in ["000007", "000200"] {
+            db.delete(KeyspaceId::DEFAULT, key.as_bytes()).unwrap();
+        }
+        db.compact_range(KeyspaceId::DEFAULT, &Range::all()).unwrap();
+        let created = archiver.backup(&Progress::default()).unwrap();
+        assert_restorable(&archive(&target), &[Saved::of(&db, created)]);
     }
 
     #[test]

@@ -3,11 +3,14 @@
 //! The directory may be on a file system that hangs, so every operation has a
 //! [time limit](super::time_limit): it fails after 30 s without progress.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use strandline_disk::sync::lock;
 use strandline_disk::{
-    Disk, OpenMode, Pacer, finish_removals, flush_name, flush_names, is_tombstone, remove_name,
+    Disk, File, OpenMode, Pacer, finish_removals, flush_name, flush_names, is_system_file,
+    is_tombstone, remove_name,
 };
 use strandline_engine::Value;
 use strandline_wal::{Error, Result};
@@ -23,15 +26,43 @@ pub(super) struct Directory {
     /// Slows the writes down, because the directory may share a device with a store. A write takes
     /// the pacer out while it runs, so that a write that hangs does not hold the lock.
     pacer: Mutex<Option<Pacer>>,
+    /// The directories that had an object when they were last listed or written. Every writer makes
+    /// a directory durable before it puts an object there, so these need no further sync.
+    filled: Mutex<BTreeSet<String>>,
+}
+
+/// One write of an object.
+struct Put {
+    bytes: Value,
+    temporary: PathBuf,
+    is_dir_durable: bool,
+    /// Whether a later sync of the directory makes the name durable.
+    is_staged: bool,
 }
 
 impl Directory {
     pub(super) fn new(disk: Arc<dyn Disk>, root: &Path) -> Self {
-        Self { disk, root: root.to_path_buf(), pacer: Mutex::default() }
+        Self { disk, root: root.to_path_buf(), pacer: Mutex::default(), filled: Mutex::default() }
     }
 
-    fn pacer(&self) -> MutexGuard<'_, Option<Pacer>> {
-        self.pacer.lock().unwrap_or_else(PoisonError::into_inner)
+    fn put_with(&self, key: &str, bytes: Value, is_staged: bool) -> Outcome<()> {
+        // Two nodes may write the same object at once, so each needs its own temporary file.
+        let temporary = self.root.join(format!("{key}.{}.tmp", random_id()));
+        let dir = key.rsplit_once('/').map_or("", |(dir, _)| dir);
+        let is_dir_durable = lock(&self.filled).contains(dir);
+        let put = Put { bytes, temporary, is_dir_durable, is_staged };
+
+        let pacer = lock(&self.pacer).take().unwrap_or_else(|| Pacer::new(&*self.disk));
+        let pacer = self.run(key, move |disk, path, caller| {
+            write(disk, path, &put, pacer, caller).inspect_err(|_| {
+                // If this fails too, pruning removes the file.
+                let _ = disk.remove(&put.temporary);
+            })
+        })?;
+
+        *lock(&self.pacer) = Some(pacer);
+        lock(&self.filled).insert(dir.into());
+        Ok(())
     }
 
     /// Runs `operation` on the path of `key`, within the time limit.
@@ -46,18 +77,31 @@ impl Directory {
     }
 }
 
-/// Writes `bytes` to `temporary` and renames that to `path`. Hands the pacer back for the next
-/// write.
+/// Creates a new file, and its directory if that is missing.
+fn create(disk: &dyn Disk, path: &Path) -> Result<Arc<dyn File>> {
+    match disk.open(path, OpenMode::Create) {
+        Err(error) if error.is_not_found() => {
+            disk.create_dir_all(path.parent().expect("an object is in a directory"))?;
+            disk.open(path, OpenMode::Create)
+        }
+        created => created,
+    }
+}
+
+/// Writes the temporary file and renames it to `path`. Hands the pacer back for the next write.
 fn write(
     disk: &dyn Disk,
-    [temporary, path]: [&Path; 2],
-    bytes: &[u8],
+    path: &Path,
+    Put { bytes, temporary, is_dir_durable, is_staged }: &Put,
     mut pacer: Pacer,
     caller: &Caller<Pacer>,
 ) -> Outcome<Pacer> {
     let dir = path.parent().expect("an object is in a directory");
-    disk.create_dir_all(dir).map_err(describe)?;
-    let file = disk.open(temporary, OpenMode::Create).map_err(describe)?;
+    if !is_dir_durable {
+        // A killed writer may have created the directory without syncing its name.
+        disk.create_dir_all(dir).map_err(describe)?;
+    }
+    let file = create(disk, temporary).map_err(describe)?;
 
     // The data is synced before the rename, or the name could survive a power cut without it.
     // Each slice is written back by itself, so that a commit never queues behind a whole object.
@@ -68,15 +112,21 @@ fn write(
             file.write_at(slice, start as u64)?;
             if end < bytes.len() { file.write_back(start as u64..end as u64) } else { file.sync() }
         };
-        pacer.wait_and_run(slice.len(), write).map_err(describe)?;
+        // A small object holds up a commit no longer than another commit does, so it earns no pause.
+        let is_small = bytes.len() < Pacer::SLICE_LEN;
+        let written = if is_small { write() } else { pacer.wait_and_run(slice.len(), write) };
+        written.map_err(describe)?;
 
         // Stop if the caller has timed out. A late rename could replace a newer version of the
         // object.
         caller.report_progress()?;
     }
 
-    disk.rename(temporary, path).and_then(|()| flush_name(disk, path)).map_err(describe)?;
-    disk.sync_dir(dir).map_err(describe)?;
+    disk.rename(temporary, path).map_err(describe)?;
+    if !is_staged {
+        flush_name(disk, path).map_err(describe)?;
+        disk.sync_dir(dir).map_err(describe)?;
+    }
     Ok(pacer)
 }
 
@@ -99,29 +149,15 @@ fn found<T>(result: Result<T>) -> Outcome<Option<T>> {
 
 impl Objects for Directory {
     fn put(&self, key: &str, bytes: Value) -> Outcome<()> {
-        // Two nodes may write the same object at once, so each needs its own temporary file.
-        let temporary = self.root.join(format!("{key}.{}.tmp", random_id()));
-        let pacer = self.pacer().take().unwrap_or_else(|| Pacer::new(&*self.disk));
-        let pacer = self.run(key, move |disk, path, caller| {
-            write(disk, [&temporary, path], &bytes, pacer, caller).inspect_err(|_| {
-                // If this fails too, pruning removes the file.
-                let _ = disk.remove(&temporary);
-            })
-        })?;
+        self.put_with(key, bytes, false)
+    }
 
-        *self.pacer() = Some(pacer);
-        Ok(())
+    fn stage(&self, key: &str, bytes: Value) -> Outcome<()> {
+        self.put_with(key, bytes, true)
     }
 
     fn mark(&self, key: &str) -> Outcome<()> {
-        self.run(key, |disk, path, _| {
-            if found(disk.open(path, OpenMode::Create))?.is_none() {
-                let dir = path.parent().expect("an object is in a directory");
-                disk.create_dir_all(dir).map_err(describe)?;
-                disk.open(path, OpenMode::Create).map_err(describe)?;
-            }
-            Ok(())
-        })
+        self.run(key, |disk, path, _| create(disk, path).map(drop).map_err(describe))
     }
 
     fn width(&self) -> usize {
@@ -151,6 +187,12 @@ impl Objects for Directory {
     fn list(&self, dir: &str) -> Outcome<Vec<String>> {
         let mut names = self.run(dir, |disk, dir, _| found(disk.list(dir)))?.unwrap_or_default();
         names.retain(|name| !is_tombstone(name));
+
+        if names.iter().all(|name| is_system_file(name)) {
+            lock(&self.filled).remove(dir);
+        } else {
+            lock(&self.filled).insert(dir.into());
+        }
         Ok(names)
     }
 

@@ -33,6 +33,10 @@ type Outcome<T> = std::result::Result<T, String>;
 trait Objects: Debug + Send + Sync {
     /// Creates or replaces an object, atomically and durably.
     fn put(&self, key: &str, bytes: Value) -> Outcome<()>;
+    /// Like `put`, but a power cut may remove the object until its directory is synced.
+    fn stage(&self, key: &str, bytes: Value) -> Outcome<()> {
+        self.put(key, bytes)
+    }
     /// Creates an empty object under a new key. It need not survive a power cut.
     fn mark(&self, key: &str) -> Outcome<()> {
         self.put(key, Vec::new().into())
@@ -193,12 +197,20 @@ impl Target {
     }
 
     pub(crate) fn put(&self, name: &str, bytes: impl Into<Value>) -> Result<()> {
-        let mut bytes = bytes.into();
-        if let Some(key) = &self.encryption {
-            let encrypted = key.encrypt(&self.path_of(name), &bytes);
-            bytes = encrypted.map_err(self.failed("encrypt", name))?.into();
-        }
+        let bytes = self.encrypt(name, bytes.into())?;
         self.objects.put(&self.key(name), bytes).map_err(self.failed("write", name))
+    }
+
+    /// Writes an object that a power cut may remove, but not tear, until its directory is
+    /// [synced](Target::sync).
+    pub(crate) fn stage(&self, name: &str, bytes: Value) -> Result<()> {
+        let bytes = self.encrypt(name, bytes)?;
+        self.objects.stage(&self.key(name), bytes).map_err(self.failed("write", name))
+    }
+
+    fn encrypt(&self, name: &str, bytes: Value) -> Result<Value> {
+        let Some(key) = &self.encryption else { return Ok(bytes) };
+        Ok(key.encrypt(&self.path_of(name), &bytes).map_err(self.failed("encrypt", name))?.into())
     }
 
     /// Creates an empty object under a new name, which others see at once but which a power cut may

@@ -1,14 +1,15 @@
 //! A time limit for operations on a directory whose file system may hang.
 //!
-//! A system call that hangs cannot be cancelled. Each operation therefore runs on a thread of its
-//! own, which is left behind if it makes no progress. Its caller gets an error, and so releases the
-//! locks, the log and the tables that a backup holds.
+//! A system call that hangs cannot be cancelled. Each operation therefore runs on a thread of the
+//! [pool](strandline_disk::pool), which is left behind if it makes no progress. Its caller gets an
+//! error, and so releases the locks, the log and the tables that a backup holds.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::thread::JoinHandle;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
+
+use strandline_disk::pool::{Job, JobClass, Next};
 
 use super::Outcome;
 
@@ -30,14 +31,19 @@ impl<T> Caller<T> {
     }
 }
 
-/// Returns the threads that were left behind and still run, each with its directory.
-fn abandoned() -> MutexGuard<'static, Vec<(PathBuf, JoinHandle<()>)>> {
+/// Returns the directory of each operation that was left behind and still runs. The operation holds
+/// the only strong reference.
+fn abandoned() -> MutexGuard<'static, Vec<Weak<Path>>> {
     // This is global, because each backup that is requested opens its target again.
-    static THREADS: Mutex<Vec<(PathBuf, JoinHandle<()>)>> = Mutex::new(Vec::new());
+    static RUNNING: Mutex<Vec<Weak<Path>>> = Mutex::new(Vec::new());
 
-    let mut threads = THREADS.lock().unwrap_or_else(PoisonError::into_inner);
-    threads.retain(|(_, thread)| !thread.is_finished());
-    threads
+    let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
+    running.retain(|dir| dir.strong_count() > 0);
+    running
+}
+
+fn count_abandoned(dir: &Path) -> usize {
+    abandoned().iter().filter_map(Weak::upgrade).filter(|other| **other == *dir).count()
 }
 
 /// Runs `operation` on `dir`, and fails if it makes no progress for [`IDLE_TIME_MAX`].
@@ -53,19 +59,25 @@ fn run_within<T: Send + 'static>(
     dir: &Path,
     operation: impl FnOnce(&Path, &Caller<T>) -> Outcome<T> + Send + 'static,
 ) -> Outcome<T> {
-    let count = abandoned().iter().filter(|(other, _)| other == dir).count();
+    let count = count_abandoned(dir);
     if count >= ABANDONED_MAX {
         return Err(format!("the file system hangs, and {count} earlier calls have not returned"));
     }
 
     let (sender, receiver) = mpsc::channel();
-    let own_dir = dir.to_path_buf();
-    let thread = std::thread::Builder::new().name("backup-io".into()).spawn(move || {
-        let caller = Caller(sender);
-        // The caller may have given up.
-        let _ = caller.0.send(Some(operation(&own_dir, &caller)));
+    let own_dir = Arc::<Path>::from(dir);
+    let running = Arc::downgrade(&own_dir);
+    let mut once = Some((own_dir, Caller(sender), operation));
+    // Starting a thread for each operation would take longer than most of them do.
+    let job = Job::new(JobClass::Dedicated, move || {
+        if let Some((dir, caller, operation)) = once.take() {
+            // The caller may have given up.
+            let _ = caller.0.send(Some(operation(&dir, &caller)));
+        }
+        Next::WhenWoken
     });
-    let thread = thread.map_err(|error| format!("cannot start a thread: {error}"))?;
+    let job = job.map_err(|error| error.to_string())?;
+    job.wake();
 
     loop {
         match receiver.recv_timeout(idle_time_max) {
@@ -73,7 +85,7 @@ fn run_within<T: Send + 'static>(
             Ok(None) => {}
             Err(RecvTimeoutError::Disconnected) => panic!("an operation on a target has panicked"),
             Err(RecvTimeoutError::Timeout) => {
-                abandoned().push((dir.to_path_buf(), thread));
+                abandoned().push(running);
                 let seconds = idle_time_max.as_secs();
                 return Err(format!("the file system has not answered for {seconds} seconds"));
             }
@@ -83,7 +95,7 @@ fn run_within<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Barrier};
+    use std::sync::Barrier;
 
     use super::*;
 
@@ -92,7 +104,8 @@ mod tests {
         let dir = Path::new("/hanging");
         let recovery = Arc::new(Barrier::new(ABANDONED_MAX + 1));
         let (sender, reports) = mpsc::channel();
-        for _ in 0..ABANDONED_MAX {
+        // An operation that has not started by its time limit never runs, and does not count.
+        while count_abandoned(dir) < ABANDONED_MAX {
             let recovery = recovery.clone();
             let sender = sender.clone();
             let outcome = run_within(Duration::from_millis(1), dir, move |_, caller| {
