@@ -121,6 +121,8 @@ pub(crate) struct Store {
     tokens: AtomicU64,
     /// Whether the job that deletes expired keys has been woken once. It then reschedules itself.
     is_purging: AtomicBool,
+    /// Whether that job sleeps until the next deadline, so that a commit must wake it.
+    is_purger_resting: Arc<AtomicBool>,
     /// Holds one item for each [`RetryPermit`].
     retries: (async_channel::Sender<()>, async_channel::Receiver<()>),
     clock: ClockWatch,
@@ -177,6 +179,7 @@ impl Store {
         let recovered = has_crashed.then(|| gap.position(last));
 
         let monitor = Monitor::new(&writer, &disk, dir, options)?;
+        let is_purger_resting = Arc::default();
         let access = if options.is_read_only {
             let options = Box::new(options.clone());
             let writer = Arc::new(writer.into());
@@ -187,7 +190,8 @@ impl Store {
             if writer.log().is_local() {
                 let _ = purge::follow_clock(&writer);
             }
-            let purger = options.engine.background.then(|| purge::start(&writer)).transpose()?;
+            let start_purger = || purge::start(&writer, Arc::clone(&is_purger_resting));
+            let purger = options.engine.background.then(start_purger).transpose()?;
             let resumes = options.engine.background && writer.log().is_local();
             Access::Writing {
                 resumer: resumes.then(|| resume::start(&writer)).transpose()?,
@@ -210,6 +214,7 @@ impl Store {
             is_simulated: options.is_simulated,
             tokens: AtomicU64::new(0),
             is_purging: AtomicBool::new(false),
+            is_purger_resting,
             retries: async_channel::bounded(RETRY_THREADS_MAX),
             clock: ClockWatch::default(),
             erasure_turn: Mutex::default(),
@@ -517,7 +522,8 @@ impl Store {
 
     pub(crate) fn wake_purger(&self) {
         if let Access::Writing { purger: Some(purger), .. } = &self.access
-            && !self.is_purging.swap(true, Ordering::Relaxed)
+            && (!self.is_purging.swap(true, Ordering::Relaxed)
+                | self.is_purger_resting.swap(false, Ordering::Relaxed))
         {
             purger.wake();
         }
@@ -578,6 +584,9 @@ impl Store {
     #[inline]
     pub(crate) fn end_commit(&self, timer: Timer, outcome: Result<Position>) -> Result<Position> {
         self.monitor.end_commit(timer, &outcome);
+        if self.is_purger_resting.load(Ordering::Relaxed) && outcome.is_ok() {
+            self.wake_purger();
+        }
         outcome.map(|position| self.gap().shifted(position))
     }
 

@@ -42,10 +42,13 @@ const HELP_FROM: u32 = 600;
 /// How often an idle store checks for work. Failed work must be retried, and nothing signals when
 /// the store becomes idle, or when the last reader of an obsolete table goes away.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// A standalone store in which nothing has changed for the time `quiet` checks only after
-/// `quiet / QUIET_DIVISOR`, within these limits. The next write ends that *rest*.
+/// A standalone store that is neither written nor read checks only after these times of quiet, when
+/// there may be new work: its memtable has become old, its WAL has shrunk, and compaction counts it
+/// as idle. The next write ends that *rest*.
+const QUIET_POLLS: [Duration; 3] =
+    [POLL_INTERVAL, Duration::from_secs(13), Duration::from_secs(32)];
+/// The interval after those. No event signals that reads have begun, or that the disk has filled up.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(60);
-const QUIET_DIVISOR: u32 = 4;
 /// How long to sleep while waiting for another thread's flush.
 const PAUSE: Duration = Duration::from_millis(1);
 /// How long a stopped writer waits for a slice to end before it looks at the backlog anyway.
@@ -116,8 +119,9 @@ struct Poll {
     sealed_at_last_poll: Option<Index>,
     /// The applied index when a flush was last found not to be worthwhile.
     applied_at_last_estimate: Index,
-    /// The end of the WAL and the number of the tree's version at the previous check.
-    seen: (Lsn, u64),
+    /// The end of the WAL, the number of the tree's version and the visits of readers at the
+    /// previous check.
+    seen: (Lsn, u64, u64),
     /// The last check that found a change, or something to watch.
     active_at: Instant,
 }
@@ -128,7 +132,7 @@ impl Poll {
             due: now + POLL_INTERVAL,
             sealed_at_last_poll: None,
             applied_at_last_estimate: Index(0),
-            seen: (Lsn(0), 0),
+            seen: (Lsn(0), 0, 0),
             active_at: now,
         }
     }
@@ -444,13 +448,15 @@ impl Background {
 
     /// Decides when the next check is due.
     fn schedule_poll(&self, poll: &mut Poll, now: Instant) {
-        let seen = (self.wal.last(), self.tree.state().version.number);
+        // Reads can make a compaction worthwhile.
+        let seen = (self.wal.last(), self.tree.state().version.number, self.tree.visits());
         if std::mem::replace(&mut poll.seen, seen) != seen || !self.may_rest() {
             poll.active_at = now;
         }
 
         let quiet = now.saturating_duration_since(poll.active_at);
-        let interval = (quiet / QUIET_DIVISOR).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX);
+        let next = QUIET_POLLS.into_iter().find(|time| *time > quiet);
+        let interval = next.map_or(POLL_INTERVAL_MAX, |time| POLL_INTERVAL.max(time - quiet));
         self.rest_ms.store((interval - POLL_INTERVAL).as_millis() as u64, Ordering::Relaxed);
         poll.due = now + interval;
     }
@@ -751,7 +757,7 @@ mod tests {
     use crate::{Engine, EngineOptions, KeyspaceId};
 
     #[test]
-    fn a_quiet_store_checks_less_often_until_it_is_written() {
+    fn a_quiet_store_checks_less_often_until_it_is_used() {
         let options = EngineOptions { background: false, ..EngineOptions::default() };
         let engine = Engine::open_on_disk(SimulatedDisk::new(1), "/db".as_ref(), options).unwrap();
         let background = &engine.inner.background;
@@ -762,10 +768,15 @@ mod tests {
             background.schedule_poll(&mut poll, now);
             (poll.due - now).as_secs()
         };
-        assert_eq!([3, 12, 40, 3600].map(&mut interval_at), [3, 3, 10, 60]);
+        assert_eq!([3, 13, 32, 3600].map(&mut interval_at), [10, 19, 60, 60]);
 
         engine.put(KeyspaceId::DEFAULT, b"key", b"").unwrap();
         assert_eq!(background.rest(), Duration::ZERO);
-        assert_eq!([3603, 3703].map(&mut interval_at), [3, 25]);
+        assert_eq!([3603, 3606].map(&mut interval_at), [3, 10]);
+
+        engine.flush().unwrap();
+        assert_eq!([3616, 3700].map(&mut interval_at), [3, 60]);
+        engine.get(KeyspaceId::DEFAULT, b"key").unwrap();
+        assert_eq!(interval_at(3760), 3);
     }
 }

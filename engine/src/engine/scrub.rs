@@ -13,7 +13,7 @@
 //! | manifest | written again from memory, and counted; reported only if that fails |
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use strandline_disk::Pacer;
@@ -162,16 +162,24 @@ impl Scrubber {
 pub(super) struct ScrubRate {
     bytes_per_second: u64,
     has_started: bool,
+    /// The time by which the present burst is ahead of the rate, beyond the usual limit.
+    ahead: Duration,
+    /// Each store of the process that scrubs has one reference, and a static has another.
+    stores: Arc<()>,
 }
 
 impl ScrubRate {
     /// Returns `None` if scrubbing is off.
     pub(super) fn new(bytes_per_second: u64) -> Option<Self> {
-        (bytes_per_second > 0).then_some(Self { bytes_per_second, has_started: false })
+        static STORES: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
+
+        let stores = Arc::clone(&STORES);
+        let rate = Self { bytes_per_second, has_started: false, ahead: Duration::ZERO, stores };
+        (bytes_per_second > 0).then_some(rate)
     }
 
     /// Runs one step, and returns when the next one is due. `idle_rest` extends the rest after a
-    /// pass.
+    /// pass, and the bursts.
     pub(super) fn run_slice(
         &mut self,
         pacer: &mut Pacer,
@@ -192,26 +200,64 @@ impl ScrubRate {
         // A step reads a quarter of a second's worth of bytes, and at most one slice of the pacer.
         let len = (self.bytes_per_second / 4).clamp(1, Pacer::SLICE_LEN as u64);
         let step = pacer.run(len as usize, || step(len));
+        let pause = pacer.pause();
+        let may_continue = !step.has_ended_pass && pause.is_none() && step.len > 0;
         let cost = self.time_for(step.len);
+        if may_continue && self.works_ahead(cost, idle_rest) {
+            return Next::Now;
+        }
 
         let mut paid_until = PAID_UNTIL.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         let queued = paid_until.map_or(Duration::ZERO, |end| end.saturating_duration_since(now));
         *paid_until = Some(now + queued + cost.min(TURN_MAX));
 
-        let pause = pacer.pause();
         let delay = (queued + cost).max(pause.unwrap_or_default());
         let burst = self.time_for(BURST_LEN).min(BURST_TIME_MAX);
-        if step.has_ended_pass {
-            Next::After(delay.max(rest))
-        } else if pause.is_none() && step.len > 0 && cost <= TURN_MAX && delay < burst {
-            Next::Now
-        } else {
-            Next::After(delay)
+        if may_continue && cost <= TURN_MAX && delay < burst {
+            return Next::Now;
         }
+        let delay = delay + std::mem::take(&mut self.ahead);
+        Next::After(if step.has_ended_pass { delay.max(rest) } else { delay })
+    }
+
+    /// Returns whether a step of this `cost` is paid for by a longer sleep after the burst. A
+    /// resting store thus keeps its rate with few wake-ups. Several stores must take turns instead.
+    fn works_ahead(&mut self, cost: Duration, idle_rest: Duration) -> bool {
+        let is_alone = Arc::strong_count(&self.stores) <= 2;
+        let works_ahead = is_alone && self.ahead + cost <= idle_rest;
+        if works_ahead {
+            self.ahead += cost;
+        }
+        works_ahead
     }
 
     fn time_for(&self, len: u64) -> Duration {
         Duration::from_secs_f64(len as f64 / self.bytes_per_second as f64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_resting_store_that_is_alone_scrubs_in_long_bursts_at_the_same_rate() {
+        let mut rate = ScrubRate::new(1 << 20).unwrap();
+        rate.has_started = true;
+        rate.stores = Arc::default();
+        let rest = Duration::from_secs(57);
+        let mut run = |len| {
+            let step = |_| Step { len, has_ended_pass: false };
+            rate.run_slice(&mut Pacer::default(), rest, step)
+        };
+
+        for _ in 0..57 * 4 {
+            assert_eq!(run(1 << 18), Next::Now);
+        }
+        assert!(matches!(run(0), Next::After(sleep) if sleep >= rest));
+
+        let _others = [rate.stores.clone(), rate.stores.clone()];
+        assert!(!rate.works_ahead(Duration::from_millis(250), rest));
     }
 }

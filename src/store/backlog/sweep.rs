@@ -70,6 +70,13 @@ impl Sweep {
         self.resume_at.retain(|id, _| due.binary_search_by_key(id, |(id, _)| *id).is_ok());
         self.due.clone()
     }
+
+    /// Returns when the first keyspace becomes due, if a complete sweep has seen the store at
+    /// `applied` and none is due yet.
+    pub(crate) fn next_due(&self, applied: Index) -> Option<Deadline> {
+        let is_complete = self.unread.is_empty() && self.due.is_empty();
+        (is_complete && self.began_at == Some(applied)).then_some(self.earliest)
+    }
 }
 
 /// Lists the keyspaces whose keys can expire.

@@ -15,6 +15,7 @@
 //! renewed meanwhile survives. In a replicated store only the leader does this, and only as far
 //! as a majority of the clocks has certainly come.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -40,6 +41,10 @@ use crate::{Error, Result};
 /// How often the job looks for expired keys.
 const INTERVAL: Duration = Duration::from_secs(1);
 
+/// The longest sleep of the job in a local store that is not written. The timer does not follow a
+/// clock that jumps ahead, as after a suspension.
+const REST_MAX: Duration = Duration::from_secs(60);
+
 /// The pause after a step that has to be repeated, or whose proposal is on its way.
 const PAUSE: Duration = Duration::from_millis(10);
 
@@ -48,9 +53,10 @@ const CONFLICTS_MAX: usize = 1000;
 
 /// Starts the job, which also drops [`abandoned`] keyspaces. In a local store without work it
 /// sleeps. Wake it when a keyspace is abandoned, or when the first expiring keyspace is opened.
-pub(crate) fn start(writer: &Arc<Writer>) -> Result<Job> {
+/// While it has set `is_resting`, also clear that and wake it after a commit.
+pub(crate) fn start(writer: &Arc<Writer>, is_resting: Arc<AtomicBool>) -> Result<Job> {
     let weak = Arc::downgrade(writer);
-    let slice = move || weak.upgrade().map_or(Next::WhenWoken, |writer| run(&writer));
+    let slice = move || weak.upgrade().map_or(Next::WhenWoken, |writer| run(&writer, &is_resting));
     let job = Job::new(JobClass::Commit, slice)?;
     let view = writer.engine().view();
     let has_work = !expiring_keyspaces(&view).is_empty() || !abandoned::list(&view).is_empty();
@@ -62,18 +68,41 @@ pub(crate) fn start(writer: &Arc<Writer>) -> Result<Job> {
 
 /// One run of the job. It ignores errors and tries again later, because the program's own calls
 /// report the errors of the store.
-fn run(writer: &Writer) -> Next {
-    let _ = abandoned::discard(writer);
+fn run(writer: &Writer, is_resting: &AtomicBool) -> Next {
+    // Each commit would wake a job that rests, so it does not begin to while they keep coming.
+    let applied = writer.engine().applied();
+    let was_written = writer.sweep().next_due(applied).is_none();
+
+    let mut has_failed = abandoned::discard(writer).is_err();
     let next = if writer.log().knows_time() {
-        let _ = follow_clock(writer);
+        has_failed |= follow_clock(writer).is_err();
         step(writer, confirmed_ms(writer)).0
     } else {
         Next::After(INTERVAL)
     };
-    if !orphans::step(writer) {
-        return next;
+    if orphans::step(writer) {
+        return if writer.log().is_replicated() { Next::After(PAUSE) } else { Next::Now };
     }
-    if writer.log().is_replicated() { Next::After(PAUSE) } else { Next::Now }
+
+    // A commit may find the flag clear just before it is set here. One more run follows at the usual
+    // interval, which sees that commit.
+    let is_quiet = !has_failed && !was_written && next == Next::After(INTERVAL);
+    let rest = time_without_work(writer).filter(|_| is_quiet);
+    let was_resting = is_resting.swap(rest.is_some(), Ordering::Relaxed);
+    rest.filter(|_| was_resting).map_or(next, Next::After)
+}
+
+/// Returns for how long only a commit can give the job work. A replica's commits come from other
+/// nodes too, and do not wake the job.
+fn time_without_work(writer: &Writer) -> Option<Duration> {
+    if !writer.log().is_local() || writer.orphans().waiting() > 0 {
+        return None;
+    }
+    let applied = writer.engine().applied();
+    let due = writer.sweep().next_due(applied)?;
+    Some(
+        Duration::from_millis(due.0.saturating_sub(confirmed_ms(writer))).clamp(INTERVAL, REST_MAX),
+    )
 }
 
 /// Returns the time by which keys may be deleted.
@@ -289,6 +318,41 @@ mod tests {
     use crate::testing::TestDisk;
 
     const TTL: Duration = Duration::from_secs(1000);
+
+    #[test]
+    fn the_job_of_an_idle_store_sleeps_until_a_deadline_or_a_commit() {
+        let db = TestDisk::new(SimulatedDisk::new(1)).open("/db").unwrap();
+        let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
+        let writer = db.store().writer().unwrap();
+        let is_resting = AtomicBool::new(false);
+        let sleeps = || {
+            [(); 3].map(|()| match run(&writer, &is_resting) {
+                Next::After(sleep) => sleep,
+                next => panic!("{next:?}"),
+            })
+        };
+
+        sessions.put_with_ttl("late", "", TTL).unwrap();
+        assert_eq!(sleeps(), [INTERVAL, INTERVAL, REST_MAX]);
+        sessions.put_with_ttl("soon", "", REST_MAX / 2).unwrap();
+        let [first, _, last] = sleeps();
+        assert!(first == INTERVAL && last <= REST_MAX / 2, "{first:?}, {last:?}");
+    }
+
+    #[test]
+    fn a_commit_wakes_the_job_from_its_rest() {
+        let db = crate::Db::temporary().unwrap();
+        let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
+        let is_resting = || db.store().is_purger_resting.load(Ordering::Relaxed);
+        while !is_resting() {
+            std::thread::sleep(PAUSE);
+        }
+
+        // Without the job, nothing but the commit changes the flag.
+        db.store().stop_jobs();
+        sessions.put_with_ttl("key", "", TTL).unwrap();
+        assert!(!is_resting());
+    }
 
     #[test]
     fn a_key_is_deleted_at_its_deadline_although_its_index_row_is_due_earlier() {

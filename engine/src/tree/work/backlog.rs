@@ -248,16 +248,20 @@ impl Tree {
         let size_ratio = if self.pressure().0 > 0 { SIZE_RATIO_MIN } else { size_ratio };
 
         let mut surplus = self.gauges.read_surplus.lock().expect(LIST_LOCK);
-        let reads = self.cache.reads.sum();
-        let visits = reads.filter_rejections + reads.block_cache_hits + reads.block_cache_misses;
         let cells = newer_cells(&state.version).saturating_add(state.version.cells[LEVELS - 1]);
         Load {
-            is_mostly_read: surplus.pays_for(cells, visits, written),
+            is_mostly_read: surplus.pays_for(cells, self.visits(), written),
             size_ratio,
             is_idle,
             obsolete_cells: self.gauges.obsolete_cells(&state.version),
             is_short_of_space: self.gauges.is_short_of_space.load(Ordering::Relaxed),
         }
+    }
+
+    /// Returns how often readers have used a Bloom filter or a block.
+    pub(crate) fn visits(&self) -> u64 {
+        let reads = self.cache.reads.sum();
+        reads.filter_rejections + reads.block_cache_hits + reads.block_cache_misses
     }
 
     /// Runs one slice of a part, and records its speed.
