@@ -249,8 +249,8 @@ impl Db {
     /// - Deleting a key leaves small rows in the index of deadlines, because a deletion reads
     ///   nothing. Some of them stay until the key would have expired, or until `compact_range(..)`.
     /// - The search for expired keys covers about 2,000 keyspaces a second. With more keyspaces,
-    ///   the deletion can take a few seconds. In an idle store, it can take a minute after the clock
-    ///   has jumped ahead.
+    ///   the deletion can take a few seconds. In an idle store, it can take a minute after the
+    ///   clock has jumped ahead.
     pub fn expiring_keyspace<K: KeyType, V: ValueType>(
         &self,
         name: &str,

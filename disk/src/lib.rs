@@ -140,10 +140,10 @@ pub enum OpenMode {
 pub trait Disk: Send + Sync + fmt::Debug {
     /// Creates a directory and its missing parents, and syncs each new directory entry.
     fn create_dir_all(&self, dir: &Path) -> Result<()>;
-    /// Creates a directory in an existing one. It is durable once the caller has synced that parent.
+    /// Creates a directory in an existing one. It is durable once that parent has been synced.
     ///
     /// This is for a tree that is marked as incomplete. Elsewhere, a later
-    /// [`create_dir_all`](Disk::create_dir_all) would sync only the deepest directory that it finds.
+    /// [`create_dir_all`](Disk::create_dir_all) would sync only the deepest existing directory.
     fn create_dir(&self, dir: &Path) -> Result<()> {
         self.create_dir_all(dir)
     }

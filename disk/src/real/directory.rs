@@ -2,8 +2,8 @@
 //!
 //! A new directory entry survives a power cut only after its parent has been synced.
 //! [`Directories::create_all`] syncs each directory that it creates before creating the next, so
-//! after a crash only the deepest existing directory can have an unsynced entry. That is why it also
-//! syncs the parent of the deepest directory that it finds, unless it has already done so.
+//! after a crash only the deepest existing directory can have an unsynced entry. That is why it
+//! also syncs the parent of the deepest directory that it finds, unless it has already done so.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;

@@ -101,8 +101,8 @@ impl Uploader {
     }
 }
 
-/// Fails if an object of `len` bytes would take needed space from the store's own disk. A target can
-/// be on that disk by accident, if its volume is not mounted.
+/// Fails if an object of `len` bytes would take needed space from the store's own disk. A target
+/// can be on that disk by accident, if its volume is not mounted.
 pub(crate) fn check_room(db: &Engine, archive: &Archive, key: &str, len: usize) -> Result<()> {
     // Other chunks may be on their way too.
     let len = (len * archive.target.width()) as u64;

@@ -516,8 +516,8 @@ fn an_interrupted_backup_leaves_the_earlier_ones_restorable() {
     });
 }
 
-/// A writer syncs the name of a directory only while that is empty, and the names of the chunks only
-/// once. A killed writer may have left either unsynced.
+/// A writer syncs the name of a directory only while that is empty, and the names of the chunks
+/// only once. A killed writer may have left either unsynced.
 #[test]
 #[ignore = "slow"]
 fn a_backup_survives_a_power_cut_whatever_the_first_writer_has_left_unsynced() {

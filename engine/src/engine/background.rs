@@ -47,7 +47,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// as idle. The next write ends that *rest*.
 const QUIET_POLLS: [Duration; 3] =
     [POLL_INTERVAL, Duration::from_secs(13), Duration::from_secs(32)];
-/// The interval after those. No event signals that reads have begun, or that the disk has filled up.
+/// The interval after those. No event signals that reads have begun, or that the disk is full.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// How long to sleep while waiting for another thread's flush.
 const PAUSE: Duration = Duration::from_millis(1);

@@ -84,8 +84,8 @@ fn run(writer: &Writer, is_resting: &AtomicBool) -> Next {
         return if writer.log().is_replicated() { Next::After(PAUSE) } else { Next::Now };
     }
 
-    // A commit may find the flag clear just before it is set here. One more run follows at the usual
-    // interval, which sees that commit.
+    // A commit may find the flag clear just before it is set here. One more run follows at the
+    // usual interval, which sees that commit.
     let is_quiet = !has_failed && !was_written && next == Next::After(INTERVAL);
     let rest = time_without_work(writer).filter(|_| is_quiet);
     let was_resting = is_resting.swap(rest.is_some(), Ordering::Relaxed);

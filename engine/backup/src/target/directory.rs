@@ -112,7 +112,7 @@ fn write(
             file.write_at(slice, start as u64)?;
             if end < bytes.len() { file.write_back(start as u64..end as u64) } else { file.sync() }
         };
-        // A small object holds up a commit no longer than another commit does, so it earns no pause.
+        // A small object delays a commit no more than another commit does, so no pause follows it.
         let is_small = bytes.len() < Pacer::SLICE_LEN;
         let written = if is_small { write() } else { pacer.wait_and_run(slice.len(), write) };
         written.map_err(describe)?;
