@@ -83,6 +83,10 @@ impl Objects for Watched {
         self.watch.during(bytes.len(), || self.objects.put(key, bytes))
     }
 
+    fn stage(&self, key: &str, bytes: Value) -> Outcome<()> {
+        self.watch.during(bytes.len(), || self.objects.stage(key, bytes))
+    }
+
     fn mark(&self, key: &str) -> Outcome<()> {
         self.watch.during(0, || self.objects.mark(key))
     }
