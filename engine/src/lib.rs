@@ -50,6 +50,7 @@ pub use engine::directory::{check_node_directory, check_store_directory, refuse_
 pub use engine::erasure::{Erasure, TableHolder};
 pub use engine::ingest::{TableIngestion, may_name_tables};
 pub use engine::log_hold::LogHold;
+pub use engine::resumer::{Resumable, Resumer};
 pub use engine::space::{GrowthCheck, with_reserve};
 pub use engine::state_machine::StateMachine;
 pub use engine::throttle::Pause;

@@ -142,7 +142,7 @@ enum Access {
         /// The job that deletes expired keys.
         purger: Option<Arc<Job>>,
         /// The job that resumes a local store after a disk error.
-        resumer: Option<Arc<Job>>,
+        resumer: Option<Arc<engine::Resumer<Writer>>>,
         _not_inherited: NotInherited,
     },
     /// A read-only store. `writer` holds the engine of the latest recovery, and refuses all writes.
@@ -194,7 +194,10 @@ impl Store {
             let purger = options.engine.background.then(start_purger).transpose()?;
             let resumes = options.engine.background && writer.log().is_local();
             Access::Writing {
-                resumer: resumes.then(|| resume::start(&writer)).transpose()?,
+                resumer: resumes
+                    .then(|| engine::Resumer::start(&writer))
+                    .transpose()?
+                    .map(Arc::new),
                 queue: Arc::new(Queue::new(Arc::clone(&writer))),
                 purger: purger.map(Arc::new),
                 _not_inherited: not_inherited(&writer, dir),
@@ -679,15 +682,12 @@ impl Store {
 
     /// Stops the jobs that use the writer.
     fn stop_jobs(&self) {
-        let Access::Writing { writer, purger, resumer, .. } = &self.access else { return };
-        for job in purger.iter().chain(resumer) {
+        let Access::Writing { purger, resumer, .. } = &self.access else { return };
+        if let Some(job) = purger {
             job.stop();
         }
-
-        // This is the last chance for the writes that were acknowledged from memory. If it fails,
-        // closing reports that.
-        if resumer.is_some() && writer.engine().should_resume() {
-            let _ = writer.resume();
+        if let Some(resumer) = resumer {
+            resumer.stop();
         }
     }
 

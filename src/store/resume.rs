@@ -1,61 +1,41 @@
-//! Lets a local store continue after a disk error has stopped it.
-//!
-//! The job sleeps until the engine reports a failure. It then tries to resume the engine after the
-//! pauses of a [`Backoff`], as the server does. A replica is reopened by its node instead.
+//! Lets the engine's [`Resumer`](strandline_engine::Resumer) resume a local store after a disk error.
 
-use std::sync::Arc;
-use std::time::Instant;
-
-use strandline_disk::pool::{Job, JobClass, Next};
-use strandline_engine::Backoff;
+use strandline_engine::{Engine, Resumable};
 
 use super::writer::Writer;
-use crate::Result;
 
-/// Starts the job. It must be stopped before the store is closed.
-pub(super) fn start(writer: &Arc<Writer>) -> Result<Arc<Job>> {
-    let weak = Arc::downgrade(writer);
-    let mut backoff = Backoff::default();
-    let slice = move || {
-        weak.upgrade().map_or(Next::WhenWoken, |writer| run(&writer, &mut backoff, Instant::now))
-    };
-    let job = Arc::new(Job::new(JobClass::Commit, slice)?);
-
-    let weak = Arc::downgrade(&job);
-    writer.engine().on_failure(move || {
-        if let Some(job) = weak.upgrade() {
-            job.wake();
-        }
-    });
-    Ok(job)
-}
-
-fn run(writer: &Writer, backoff: &mut Backoff, now: impl Fn() -> Instant) -> Next {
-    if !writer.engine().should_resume() {
-        return Next::WhenWoken;
-    }
-    let pause = backoff.pause_left(now());
-    if !pause.is_zero() {
-        return Next::After(pause);
+impl Resumable for Writer {
+    fn engine(&self) -> &Engine {
+        self.engine()
     }
 
-    // After an error the store is still stopped, which its writes report.
-    let _ = writer.resume();
-    backoff.note_attempt(now());
-    Next::Now
+    fn should_resume(&self) -> bool {
+        self.engine().should_resume()
+    }
+
+    fn try_to_resume(&self) {
+        let _ = self.resume();
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::sync::Arc;
+    use std::time::{Duration, Instant};
 
     use strandline_disk::SimulatedDisk;
+    use strandline_disk::pool::Next;
+    use strandline_engine::{Backoff, Resumer};
 
     use super::*;
     use crate::fixture::wait_until;
     use crate::store::journal::PageCache;
     use crate::testing::TestDisk;
     use crate::{Db, Durability, Error, Options};
+
+    fn run(writer: &Writer, backoff: &mut Backoff, now: impl Fn() -> Instant) -> Next {
+        Resumer::step(writer, backoff, now)
+    }
 
     fn fail_from_now(disk: &SimulatedDisk) {
         disk.fail_writes_from(disk.operations(), u64::MAX);

@@ -44,6 +44,7 @@ mod open;
 mod pending_batch;
 mod pipeline;
 mod replicated;
+pub(crate) mod resumer;
 mod scrub;
 pub(crate) mod space;
 pub(crate) mod state_machine;

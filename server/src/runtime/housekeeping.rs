@@ -1,5 +1,5 @@
-//! The background thread: active expiry, deletion of flushed databases, periodic syncs, log
-//! retention, and resuming a standalone store after a disk error.
+//! The background thread: active expiry, deletion of flushed databases, periodic syncs and log
+//! retention.
 //!
 //! Several times a second it looks for rows to delete and proposes a request for each backlog. The
 //! executor decides which rows when it runs the request. Clients and the thread's other duties get
@@ -13,10 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use strandline_engine::{Backoff, Engine, Index, Result};
-use strandline_node::platform::channel::{self, Receiver, TryRecvError};
+use strandline_engine::{Engine, Index, Result};
 use strandline_node::platform::clock::{self, Instant};
-use strandline_node::platform::{disk, thread};
+use strandline_node::platform::thread;
 use strandline_redis::executor::expiry::{ActiveExpiry, Due};
 use strandline_replication::{MemberRole, PeerStatus};
 use strandline_wal::Space;
@@ -166,14 +165,6 @@ pub fn run(server: &Arc<Server>) {
             rest = rest.min(rest_after(store, slices, begun.elapsed()));
         }
     }
-
-    for duties in all {
-        duties.resumption.wait();
-    }
-    // This is the last chance for the writes that were acknowledged from memory.
-    for store in server.stores().iter().filter(|store| store.group().can_resume()) {
-        store.resume();
-    }
 }
 
 /// Proposes the due requests of all stores together, so that they share one round trip. Returns for
@@ -209,43 +200,6 @@ fn rest_after(store: &Store, slices: Option<u16>, elapsed: Duration) -> Duration
     }
 }
 
-/// The attempts to resume a store that a disk error has stopped. They run one at a time on the
-/// threads for disk reads, because they last for as long as the disk hangs.
-#[derive(Default)]
-struct Resumption {
-    backoff: Backoff,
-    /// The running attempt, which disconnects this channel when it ends.
-    attempt: Option<Receiver<()>>,
-}
-
-impl Resumption {
-    /// Starts an attempt if one is due.
-    fn check(&mut self, store: &Arc<Store>) {
-        let now = Instant::now().into_std();
-        let has_ended = |end: &mut Receiver<()>| end.try_recv() != Err(TryRecvError::Empty);
-        if self.attempt.take_if(has_ended).is_some() {
-            self.backoff.note_attempt(now);
-        }
-
-        if self.attempt.is_none() && store.group().can_resume() && self.backoff.is_due(now) {
-            let (running, end) = channel::bounded(1);
-            self.attempt = Some(end);
-            let store = store.clone();
-            disk::spawn_read(move || {
-                store.resume();
-                drop((store, running));
-            });
-        }
-    }
-
-    /// Waits until no attempt is running.
-    fn wait(self) {
-        if let Some(end) = self.attempt {
-            let _ = end.recv();
-        }
-    }
-}
-
 /// The housekeeping of one store.
 struct Duties {
     store: Arc<Store>,
@@ -266,7 +220,6 @@ struct Duties {
     asked: Index,
     /// The store's number of scrub passes when the replication state was last scrubbed.
     scrub_passes: u64,
-    resumption: Resumption,
 }
 
 impl Duties {
@@ -286,7 +239,6 @@ impl Duties {
             synced: now,
             asked: Index(u64::MAX),
             scrub_passes: 0,
-            resumption: Resumption::default(),
         }
     }
 
@@ -307,8 +259,6 @@ impl Duties {
 
     /// Performs one iteration, and returns the deletions that are due.
     fn perform(&mut self, server: &Server) -> Vec<Due> {
-        self.resumption.check(&self.store);
-
         let kept_max = server.config().retention_bytes_max;
         if let Some(store) = server.replicaof.store() {
             if let Err(error) = self.check_replication_state(store) {

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use strandline_engine::{EngineOptions, Index, MemoryBudget};
+use strandline_engine::{EngineOptions, Index, MemoryBudget, Resumer};
 use strandline_node::backup::Layout;
 use strandline_node::platform::disk;
 use strandline_node::platform::task::Runtime;
@@ -25,7 +25,7 @@ use crate::connection::Server;
 use crate::connection::event_loop::{EventLoop, Inbox};
 use crate::connection::listener::{self, Listener};
 use crate::connection::watch::Descriptor;
-use crate::core::{Core, auth};
+use crate::core::{Core, Store, auth};
 use crate::error::{Error, Result};
 use crate::replicaof::store::{StandaloneStore, ownership};
 use crate::replicaof::{Replicaof, follower};
@@ -40,6 +40,8 @@ pub struct RunningServer {
     threads: Vec<JoinHandle<Result<()>>>,
     /// The listening sockets, kept for a restart.
     listeners: Vec<Listener>,
+    /// Resumes a standalone store after a disk error.
+    resumer: Option<Resumer<Store>>,
 }
 
 /// Starts a node with these settings, and those that `CONFIG SET` has saved in its directory.
@@ -250,7 +252,8 @@ fn serve(
 
     server.replicaof.refresh_admission(&server.core);
     server.set_addresses(addresses_of(&listeners));
-    let mut node = RunningServer { server, threads: Vec::new(), listeners: Vec::new() };
+    let mut node =
+        RunningServer { server, threads: Vec::new(), listeners: Vec::new(), resumer: None };
     let loaded = node.server.users.load_file(&node.server.config());
     let spawned = loaded
         .map_err(Error::from)
@@ -291,6 +294,7 @@ impl RunningServer {
         let standalone = self.server.replicaof.store().cloned();
         if let Some(store) = &standalone {
             super::host::attach(&self.server, store.redis(), store.database(), store.id());
+            self.resumer = Some(Resumer::start(store.store()).map_err(std::io::Error::other)?);
         }
 
         let completion_fd =
@@ -374,6 +378,9 @@ impl RunningServer {
             joined = joined.and(thread.join().unwrap_or(Err(Error::Panicked(name))));
         }
 
+        if let Some(resumer) = &self.resumer {
+            resumer.stop();
+        }
         crate::backup::stop(&self.server.backups);
         // A node closes its groups together, so that their leadership transfers overlap.
         let mut closed: Vec<_> =

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use strandline_disk::{Disk, SyncMethod};
-use strandline_engine::{Engine, EntryHeader, EntryKind, View};
+use strandline_engine::{Engine, EntryHeader, EntryKind, Resumable, View};
 use strandline_node::platform::clock::Instant;
 use strandline_node::platform::thread;
 use strandline_node::{GroupHandle, GroupId, MemberRole, Proposed};
@@ -336,18 +336,6 @@ impl Store {
         self.group.propose(&release_request(0)).outcome().await.is_ok()
     }
 
-    /// Tries to continue after a disk error has stopped a standalone store. It waits for the disk.
-    pub(crate) fn resume(&self) {
-        if let Err(error) = self.group.resume() {
-            return tracing::warn!(%error, "the store cannot resume yet; reads continue");
-        }
-        tracing::info!("the disk works again: accepting writes");
-
-        // The writes that were held up may have added elements for which clients wait. The executor
-        // looks for those in its next round.
-        drop(self.group.propose(&release_request(0)));
-    }
-
     /// Proposes requests of housekeeping without waiting for them. Returns `None` unless this node
     /// leads and [may clean up](Self::may_clean_up).
     pub(crate) fn propose_housekeeping<'a>(
@@ -371,6 +359,27 @@ impl Store {
     /// As for [`GroupHandle::close`].
     pub fn close(&self) -> strandline_node::Result<()> {
         self.group.close()
+    }
+}
+
+impl Resumable for Store {
+    fn engine(&self) -> &Engine {
+        self.group.engine()
+    }
+
+    fn should_resume(&self) -> bool {
+        self.group.can_resume()
+    }
+
+    fn try_to_resume(&self) {
+        if let Err(error) = self.group.resume() {
+            return tracing::warn!(%error, "the store cannot resume yet; reads continue");
+        }
+        tracing::info!("the disk works again: accepting writes");
+
+        // The writes that were held up may have added elements for which clients wait. The executor
+        // looks for those in its next round.
+        drop(self.group.propose(&release_request(0)));
     }
 }
 
