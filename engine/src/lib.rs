@@ -51,6 +51,7 @@ pub use engine::erasure::{Erasure, TableHolder};
 pub use engine::ingest::{TableIngestion, may_name_tables};
 pub use engine::log_hold::LogHold;
 pub use engine::resumer::{Resumable, Resumer};
+pub use engine::seen_expired::SeenExpired;
 pub use engine::space::{GrowthCheck, with_reserve};
 pub use engine::state_machine::StateMachine;
 pub use engine::throttle::Pause;

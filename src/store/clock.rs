@@ -2,7 +2,7 @@
 //! through here, and `Statistics::clock_set_back` reports the largest step.
 //!
 //! The store follows such a clock, once it has deleted the keys that it has
-//! [seen as expired](super::seen_expired).
+//! [seen as expired](strandline_engine::SeenExpired).
 //!
 //! The exception is a store that has run commands. Their time must never run backwards, and must
 //! agree with expiry, so such a store has a [`TimeFloor`]. Only `Db::reset_time` lowers it.

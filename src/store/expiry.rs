@@ -1,7 +1,7 @@
 //! Decides whether a row that a read has found has expired.
 //!
 //! A row whose deadline is after the time of the read is alive. Otherwise a writer
-//! [notes](super::seen_expired) that the key was seen as expired, and a read-only store
+//! [notes](strandline_engine::SeenExpired) that the key was seen as expired, and a read-only store
 //! [looks for a renewal](super::renewals).
 
 use std::ops::Deref;

@@ -52,7 +52,8 @@ mod renewals;
 #[cfg(feature = "replicated")]
 pub(crate) mod replicated_log;
 mod resume;
-mod seen_expired;
+#[cfg(test)]
+mod seen_expired_tests;
 pub(crate) mod waiting;
 pub(crate) mod write;
 pub(crate) mod writer;

@@ -46,6 +46,7 @@ mod pipeline;
 mod replicated;
 pub(crate) mod resumer;
 mod scrub;
+pub(crate) mod seen_expired;
 pub(crate) mod space;
 pub(crate) mod state_machine;
 #[cfg(test)]

@@ -355,7 +355,7 @@ fn is_known(name: &str) -> bool {
         "hard-state",
         "hard-state.watermark",
         "commit-point",
-        crate::store::seen_expired::FILE_NAME,
+        strandline_engine::SeenExpired::FILE_NAME,
         "CURRENT",
         "LOCK",
         "WATERMARK",

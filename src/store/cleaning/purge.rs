@@ -111,7 +111,7 @@ pub(crate) fn confirmed_ms(writer: &Writer) -> u64 {
     writer.clock_ms().saturating_sub(unconfirmed_ms)
 }
 
-/// If the clock is behind the deadline of a key that was [seen](crate::store::seen_expired) as
+/// If the clock is behind the deadline of a key that was [seen](strandline_engine::SeenExpired) as
 /// expired, deletes the keys up to that deadline, so that the store can follow the clock.
 pub(crate) fn follow_clock(writer: &Writer) -> Result<()> {
     let seen_ms = writer.seen_expired_ms();

@@ -74,7 +74,9 @@ use std::time::Duration;
 
 use strandline_disk::{Disk, canary};
 use strandline_engine as engine;
-use strandline_engine::{Index, KeyspaceCommand, KeyspaceId, PendingBatch, Read, View, Worked};
+use strandline_engine::{
+    Index, KeyspaceCommand, KeyspaceId, PendingBatch, Read, SeenExpired, View, Worked,
+};
 
 use self::local_commands::LocalCommands;
 use crate::keys::layout::{Deadline, Layout};
@@ -86,7 +88,6 @@ use crate::store::gap::Gap;
 use crate::store::journal::Journal;
 use crate::store::listeners::Listeners;
 use crate::store::log::{Appended, Log};
-use crate::store::seen_expired::SeenExpired;
 use crate::store::waiting::{self, PeriodicSync, Wait};
 use crate::store::write::binding::Binding;
 use crate::store::write::command::{Command, MachineSlot};
