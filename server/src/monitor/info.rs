@@ -422,8 +422,7 @@ fn cluster(_: &Monitor, audience: Audience<'_>, out: &mut String) -> std::fmt::R
     // An import keeps each of its transactions within one slot of these rules.
     let routing = audience.core.routing();
     for rule in routing.database(audience.database).into_iter().flat_map(|one| &one.rules.list) {
-        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-        let [prefix, until] = [&rule.prefix, &rule.until].map(|bytes| hex(bytes));
+        let [prefix, until] = [&rule.prefix, &rule.until].map(hex::encode);
         write!(out, "spread_block{}:prefix_hex={prefix},until_hex={until}\r\n", rule.block)?;
     }
     Ok(())

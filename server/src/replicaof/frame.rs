@@ -306,8 +306,7 @@ mod tests {
             let (_, digits) = line.rsplit_once(' ').unwrap();
             let mut bytes = Vec::new();
             frame.encode(&mut bytes);
-            let found: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-            assert_eq!(found, digits, "{frame:?}");
+            assert_eq!(hex::encode(&bytes), digits, "{frame:?}");
             assert_eq!(decode(&bytes), Ok(frame));
         }
     }

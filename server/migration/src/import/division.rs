@@ -33,7 +33,7 @@ impl Division {
         let rule = |block| {
             let fields = field_of(info, &format!("spread_block{block}"))?;
             let (prefix, until) = fields.strip_prefix("prefix_hex=")?.split_once(",until_hex=")?;
-            Some(Rule::new(&decode_hex(prefix)?, &decode_hex(until)?, block))
+            Some(Rule::new(&hex::decode(prefix).ok()?, &hex::decode(until).ok()?, block))
         };
         Division::Prefixes((1..=RULES_MAX).filter_map(rule).collect())
     }
@@ -90,11 +90,6 @@ impl Division {
             .find(|name| self.slot_of(database, name) == slot)
             .expect("the numbers reach every slot of a block, and not all of them start a prefix")
     }
-}
-
-fn decode_hex(text: &str) -> Option<Vec<u8>> {
-    let byte = |at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-    (0..text.len()).step_by(2).map(byte).collect()
 }
 
 #[cfg(test)]

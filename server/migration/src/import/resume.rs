@@ -79,7 +79,7 @@ impl Progress {
         if args.merge {
             // Several merges can run at once.
             key.push(':');
-            key.extend(Sha256::digest(source)[..8].iter().map(|byte| format!("{byte:02x}")));
+            key += &hex::encode(&Sha256::digest(source)[..8]);
         }
 
         let value = destination.read_marker(key.as_bytes())?;

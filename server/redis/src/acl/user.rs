@@ -59,7 +59,7 @@ fn invalid(rule: &str, reason: &'static str) -> RuleError {
 
 /// Returns the SHA-256 of a password in hexadecimal, which is how Redis stores it.
 pub fn hash_password(password: &[u8]) -> String {
-    Sha256::digest(password).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(password))
 }
 
 fn as_word(bytes: &[u8]) -> Option<&str> {

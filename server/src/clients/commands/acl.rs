@@ -213,8 +213,7 @@ fn generate_password(args: Args<'_>) -> Result<String> {
     let mut bytes = vec![0; bits.div_ceil(8)];
     clock::fill_randomly(&mut bytes)
         .map_err(|source| error(format!("cannot read random bytes: {source}")))?;
-    let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    Ok(digits[..bits.div_ceil(4)].to_owned())
+    Ok(hex::encode(bytes)[..bits.div_ceil(4)].to_owned())
 }
 
 fn dry_run(

@@ -519,14 +519,10 @@ mod tests {
     }
 
     fn bytes_of(golden: &str) -> Vec<u8> {
-        let mut bytes = Vec::new();
-        for line in golden.lines().filter(|line| line.starts_with(' ')) {
-            let digits = line.split_whitespace().last().unwrap();
-            for at in (0..digits.len()).step_by(2) {
-                bytes.push(u8::from_str_radix(&digits[at..at + 2], 16).unwrap());
-            }
-        }
-        bytes
+        let lines = golden.lines().filter(|line| line.starts_with(' '));
+        lines
+            .flat_map(|line| hex::decode(line.split_whitespace().last().unwrap()).unwrap())
+            .collect()
     }
 
     #[test]
