@@ -328,7 +328,7 @@ impl Connection {
     async fn execute_requests(&mut self) -> bool {
         self.state.route.begin(&self.server);
         self.is_route_stale = false;
-        self.reads.set_clock(self.state.route.now_ms());
+        self.reads.set_clock(self.state.route.expiry_time());
         self.client.active_ms.store(clock::now_ms(), Ordering::Relaxed);
 
         self.reads.limit_replies(self.server.client_memory.reply_len_max());
@@ -480,7 +480,7 @@ impl Connection {
                 self.reads.release_view();
                 let confirmation = self.confirm_read().await;
                 self.reads.confirm(confirmation);
-                self.reads.set_clock(self.state.route.now_ms());
+                self.reads.set_clock(self.state.route.expiry_time());
             }
             Step::FetchScripts(digests) => Box::pin(scripts::fetch(self, digests)).await,
             Step::Delay(delay) => self.wait_for_rate_limit(delay).await,
@@ -668,7 +668,7 @@ impl Connection {
     /// Makes the next read take a new view and a new confirmation. This node may not yet have
     /// applied the client's latest writes.
     fn forget_state(&mut self) {
-        self.reads.forget(self.state.route.now_ms());
+        self.reads.forget(self.state.route.expiry_time());
     }
 
     /// Returns whether earlier requests wait in the batch, so that no later reply may be sent yet.
@@ -1084,15 +1084,24 @@ impl Connection {
             }
             _ => {}
         }
+        // Only the leader decides that a key has expired, and it deletes the key before anyone is
+        // told. The key then stays absent, whatever happens to the clocks. If it cannot be deleted
+        // now, another thread records that it has expired.
+        let does_upkeep =
+            outcome.as_ref().is_some_and(|one| one.needs_upkeep) && self.may_do_upkeep();
+        let could_revive =
+            |one: &ReadOutcome| self.state.route.store().could_revive(one.expired_ms);
+        if !does_upkeep && outcome.as_ref().is_some_and(could_revive) {
+            self.output.truncate(before);
+            return Step::Cold(id, Obstacle::Disk);
+        }
+
         self.count_call(id);
         self.show_to_monitors(self.input.args());
-        let Some(ReadOutcome { result, lookups, needs_upkeep }) = outcome else {
+        let Some(ReadOutcome { result, lookups, .. }) = outcome else {
             return Step::Block(blocking.expect("only a blocking read has not run"));
         };
-
-        // Only the leader decides that a key has expired, and it deletes the key before
-        // anyone is told. The key then stays absent, whatever happens to the clocks.
-        if needs_upkeep && self.may_do_upkeep() {
+        if does_upkeep {
             self.output.truncate(before);
             return self.collect(command);
         }
@@ -1122,7 +1131,7 @@ impl Connection {
         let command = OwnedArgs::new(self.input.args().from(0));
         let commands = [(self.state.database, command.args())];
         let (reads, long) = ReadJob::run_elsewhere(self, &commands, false, obstacle).await;
-        self.reads.set_clock(self.state.route.now_ms());
+        self.reads.set_clock(self.state.route.expiry_time());
         if reads.closed.is_some() && !self.state.route.is_sharded() {
             self.route_again(id);
             return true;
@@ -1198,7 +1207,7 @@ impl Connection {
             self.answer_error(&error.to_string());
         }
 
-        self.reads.count_time(elapsed, || self.state.route.now_ms());
+        self.reads.count_time(elapsed, || self.state.route.expiry_time());
         done.ok()
     }
 

@@ -211,7 +211,7 @@ impl Exporter<'_> {
         self.socket.reply(|reply| reply.raw(&header)).await?;
         tracing::info!(client = %self.socket.client.address, "exporting a snapshot");
 
-        let now_ms = sources[0].store.now_ms();
+        let now_ms = sources[0].store.expiry_time().certain_ms();
         let is_export = copied.is_some();
         let snapshot = move |sources: &mut [Source], out: &mut dyn Write| {
             let feeds = sources.iter().map(|source| &source.feed);
@@ -381,7 +381,7 @@ impl Exporter<'_> {
             }
 
             let started = Instant::now();
-            let now_ms = sources[0].store.now_ms();
+            let now_ms = sources[0].store.expiry_time().certain_ms();
             let changes = move |sources: &mut [Source], out: &mut dyn Write| {
                 for source in sources {
                     for (number, key) in &missing {

@@ -26,6 +26,7 @@ use crate::core::stores::Deletion;
 use crate::replicaof::store::StandaloneStore;
 use crate::replicaof::store::retention::Retention;
 use crate::runtime::caches::{self, CacheWatch};
+use crate::runtime::mark_watch::MarkWatch;
 use crate::runtime::slot_watch::SlotWatch;
 
 /// The interval between checks. Expired keys are hidden at once; deleting them only frees space.
@@ -130,7 +131,7 @@ fn log_clock_step(now_ms: u64, before_ms: &mut u64) -> bool {
         tracing::warn!(
             step_ms,
             "the clock was set back: unless a majority of other nodes keeps the time, keys expire \
-             later, and expired keys that were not deleted yet are visible again"
+             later"
         );
     }
     step_ms > 0
@@ -181,7 +182,7 @@ fn delete<'a>(all: impl Iterator<Item = (&'a Store, &'a Vec<Due>)>) -> Vec<Optio
     let mut slices = Vec::new();
     for (due, proposed) in pending {
         let outcomes = proposed.map(|proposed| proposed.wait()).unwrap_or_default();
-        let executed = due.iter().zip(outcomes).filter(|(_, is_executed)| *is_executed);
+        let executed = due.iter().zip(outcomes).filter(|(_, reply)| reply.is_some());
         slices.push(executed.map(|(due, _)| due.slices).max());
     }
     slices
@@ -210,6 +211,7 @@ struct Duties {
     is_witness_short: bool,
     caches: CacheWatch,
     slots: SlotWatch,
+    mark: MarkWatch,
     writes: Writes,
     space: Space,
     retention: Retention,
@@ -232,6 +234,7 @@ impl Duties {
             is_witness_short: false,
             caches: CacheWatch::default(),
             slots: SlotWatch::default(),
+            mark: MarkWatch::default(),
             writes: Writes { applied: Index(0), since: now, flushed: Index(0), log_bytes: 0 },
             space: Space::default(),
             retention: Retention::default(),
@@ -258,7 +261,7 @@ impl Duties {
     }
 
     /// Performs one iteration, and returns the deletions that are due.
-    fn perform(&mut self, server: &Server) -> Vec<Due> {
+    fn perform(&mut self, server: &Arc<Server>) -> Vec<Due> {
         let kept_max = server.config().retention_bytes_max;
         if let Some(store) = server.replicaof.store() {
             if let Err(error) = self.check_replication_state(store) {
@@ -294,9 +297,14 @@ impl Duties {
         if has_new_term || store.group().is_leaving() {
             store.redis().waiters.wake_all();
         }
-        // A time that may be ahead of the majority's clocks must delete no key.
+        if let Err(error) = self.mark.check(store, &mut self.cleanup.expiry) {
+            tracing::debug!(%error, "cannot check the keys that were seen as expired");
+        }
+        // A time that may be ahead of the majority's clocks must delete no key. A time that is held
+        // must delete them all, before it can follow the clock again.
+        let time = store.expiry_time();
         let expires =
-            server.config().active_expire && store.group().time_uncertainty().ahead_ms == 0;
+            time.is_held() || server.config().active_expire && time.certain_ms() == time.now_ms();
         self.caches.check(store, expires);
         self.slots.check(server, store);
 
@@ -336,7 +344,7 @@ impl Cleanup {
 
     /// Returns the backlogs that this node must work on, and measures them from time to time.
     fn search(&mut self, store: &Store, expires: bool) -> Result<Vec<Due>> {
-        let now_ms = store.now_ms();
+        let now_ms = store.expiry_time().now_ms();
         let mut due = self.expiry.search(store.engine(), store.redis(), now_ms, expires)?;
         if !store.is_primary() {
             due.clear();

@@ -4,6 +4,7 @@ mod caches;
 mod full_disk;
 pub(crate) mod host;
 pub mod housekeeping;
+mod mark_watch;
 pub(crate) mod member;
 mod slot_watch;
 pub mod start;

@@ -142,6 +142,17 @@ impl Head {
             .is_some_and(|(_, times)| times.first_ms <= now_ms.max(times.passed_ms))
     }
 
+    /// Returns the latest time of a field of this hash, if any has one.
+    pub(crate) fn last_field_ms(&self) -> Option<u64> {
+        field_times(self.kind, self.payload()).map(|(_, times)| times.last_ms)
+    }
+
+    /// Returns a time, at most `now_ms`, by which all that has expired of this key had done so.
+    pub(crate) fn expired_by_ms(&self, now_ms: u64) -> u64 {
+        let own_ms = self.expire_ms().filter(|expire_ms| *expire_ms <= now_ms);
+        own_ms.or(self.last_field_ms()).unwrap_or(0).min(now_ms)
+    }
+
     /// Returns the time of the key's row in the expiry keyspace, if it has one.
     pub fn sweep_ms(&self) -> Option<u64> {
         sweep_ms(self.kind, self.payload(), self.expire_ms())
@@ -199,6 +210,16 @@ fn field_times(kind: Kind, payload: &[u8]) -> Option<(u64, FieldTimes)> {
 /// Returns the time at which a key, or the first of its fields, expires.
 pub(crate) fn sweep_ms(kind: Kind, payload: &[u8], expire_ms: Option<u64>) -> Option<u64> {
     field_times(kind, payload).map(|(_, times)| times.first_ms).into_iter().chain(expire_ms).min()
+}
+
+/// Returns whether an encoded head has an expiry time up to `time_ms` that its writer did not take
+/// to have passed.
+pub(crate) fn is_written_before(encoded: &[u8], time_ms: u64) -> bool {
+    Head::check(encoded).is_ok_and(|(kind, expire_ms)| {
+        (1..=time_ms).contains(&expire_ms)
+            || field_times(kind, &encoded[HEADER_LEN..])
+                .is_some_and(|(_, times)| times.first_ms <= time_ms && times.passed_ms < time_ms)
+    })
 }
 
 /// Returns the id of the element rows that a payload refers to, if any.

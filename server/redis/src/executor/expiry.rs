@@ -51,6 +51,9 @@ pub const OPCODE_RECLAIM_ELEMENTS: u16 = 1027;
 /// The opcode that deletes old receipts. Its first argument is the position in their queue at which
 /// the younger ones start.
 pub const OPCODE_EXPIRE_RECEIPTS: u16 = 1028;
+/// The opcode with which a follower passes its [mark](crate::state::time) to the leader. The mark is
+/// its argument.
+pub const OPCODE_RAISE_MARK: u16 = 1029;
 
 /// When nothing has expired, the next search starts this far in the past, because a delayed write
 /// can create a key that has already expired.
@@ -375,6 +378,11 @@ impl ActiveExpiry {
     }
 }
 
+/// Returns the request that raises the leader's mark to `mark_ms`.
+pub fn raise_mark_request(mark_ms: u64) -> Vec<u8> {
+    request::internal(OPCODE_RAISE_MARK, &[&mark_ms.to_le_bytes()], 0)
+}
+
 /// Updates and returns the time since which a backlog has existed. The clock may have been set
 /// back.
 fn note_since(since_ms: &mut Option<u64>, exists: bool, now_ms: u64) -> Option<u64> {
@@ -397,9 +405,14 @@ fn slice_count(args: Args<'_>) -> u16 {
     count.min(SLICES_MAX)
 }
 
+/// Returns the first argument of a request as a number.
+pub(super) fn first_number(args: Args<'_>) -> Option<u64> {
+    Some(u64::from_le_bytes(args.get(1)?.try_into().ok()?))
+}
+
 /// Returns the position at which a request to delete receipts ends, and the most that it deletes.
 pub(super) fn receipts_extent(args: Args<'_>) -> Option<(u64, u64)> {
-    let end = u64::from_le_bytes(args.get(1)?.try_into().ok()?);
+    let end = first_number(args)?;
     // A receipt has two rows.
     Some((end, u64::from(slice_count(args)) * SLICE_KEYS_MAX as u64 / 2))
 }
@@ -423,7 +436,7 @@ pub(super) fn in_slices(
 
 /// Whether active expiry may delete the key of an expiry row. In a slot that is not open, another
 /// group may be extending the key's life.
-fn may_expire(ownership: Option<&Ownership>, expiry_key: &[u8]) -> bool {
+pub(super) fn may_expire(ownership: Option<&Ownership>, expiry_key: &[u8]) -> bool {
     let slot = || key::slot_in(key::split_expiry_key(expiry_key).1);
     ownership.is_none_or(|ownership| ownership.open.contains(slot()))
 }

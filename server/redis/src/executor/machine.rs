@@ -35,6 +35,7 @@ use crate::state::changed::{LIBRARIES, Listeners};
 use crate::state::events::Events;
 use crate::state::kill_switch::KillSwitch;
 use crate::state::round::{self, Change};
+use crate::state::time::ExpiryMark;
 
 /// The state that the machine shares with readers and with the executor.
 #[derive(Debug, Default)]
@@ -45,6 +46,8 @@ pub struct Shared {
     pub cache: Cache,
     /// The number of expired keys that this node's executor has deleted since the restart.
     pub swept: AtomicU64,
+    /// The latest deadline of the keys that clients have seen as expired, and that were not deleted.
+    pub expiry_mark: ExpiryMark,
     /// How much has been written, and how far deletion has come, since the restart.
     pub tally: Tally,
     /// The users created with `ACL SETUSER`.
@@ -406,6 +409,7 @@ impl RedisMachine {
     fn install_row(
         &mut self,
         (keyspace, key, value): (KeyspaceId, &[u8], Option<&[u8]>),
+        index: Index,
         changes: &mut Changes<'_>,
     ) -> Result<()> {
         match value {
@@ -417,6 +421,9 @@ impl RedisMachine {
                 return Err(malformed("round", "the key of a head is truncated"));
             }
             let head = value.map(|value| Head::check(value).map(|_| value)).transpose()?;
+            if let Some(head) = head {
+                self.shared.expiry_mark.note_head(head, index);
+            }
             self.pending.cache_writes.push(self.shared.cache.begin_write(key, head));
         }
         let shard = &self.counters.shard;
@@ -520,7 +527,7 @@ impl Application for RedisMachine {
         for change in round {
             match change? {
                 Change::Row(keyspace, key, value) => {
-                    self.install_row((keyspace, key, value), changes)?;
+                    self.install_row((keyspace, key, value), index, changes)?;
                     put_rows += u64::from(value.is_some());
                     // Every change to a value also writes its head.
                     if keyspace == DATA {
@@ -541,7 +548,7 @@ impl Application for RedisMachine {
                     let head = renewed_head(changes, key, expire_ms).map(Some);
                     let head =
                         head.or_else(|error| self.shared.skip_renewal(error).map(|()| None))?;
-                    self.install_row((DATA, key, head.as_deref()), changes)?;
+                    self.install_row((DATA, key, head.as_deref()), index, changes)?;
                     put_rows += 1;
                     for keys in &listeners {
                         keys.note(key, index);
@@ -681,6 +688,9 @@ impl Application for RedisMachine {
         // A snapshot skips messages and keyspace events. A replica that is opening has missed none.
         if self.counters.round > 0 {
             self.shared.end_subscriptions();
+        }
+        if self.shared.expiry_mark.saved_ms() > 0 {
+            self.shared.expiry_mark.make_void();
         }
 
         let (databases, rest) = state.split_at(state.len().min(databases::STATE_LEN));

@@ -60,7 +60,7 @@ use crate::encoding::databases::{DATABASE_COUNT, Databases};
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::slot::slot_of;
 use crate::encoding::{DATA, ELEMENTS, key};
-use crate::error::{CommandError, DISK_FULL, Failure, Result, refuse};
+use crate::error::{CommandError, DISK_FULL, Failure, Result, refuse, refuse_if};
 use crate::memory::{Meter, Reservation};
 use crate::prefetch::Prefetch;
 use crate::request::{self, Envelope};
@@ -238,7 +238,7 @@ impl<'a> Request<'a> {
             })
         };
         let opcode = self.envelope.opcode;
-        opcode == expiry::OPCODE_SWEEP || protocol::commands(opcode, self.args).any(writes)
+        matches!(opcode, expiry::OPCODE_SWEEP) || protocol::commands(opcode, self.args).any(writes)
     }
 
     /// Starts it in `apply`, with the keys that it declares.
@@ -339,6 +339,9 @@ impl Draft {
         action: impl FnOnce(&mut Calls<'_, '_, '_>, &mut Reply<'_>) -> Result,
     ) -> Result {
         let Envelope { opcode, tracker, is_proxied, .. } = self.envelope;
+        // Active expiry is proposed only while the time is certain.
+        let uncertainty = Some(self.uncertainty).filter(|_| opcode != expiry::OPCODE_SWEEP);
+        let time = self.shared.expiry_mark.time(header.time_ms, uncertainty.unwrap_or_default());
         let budget = std::mem::take(&mut self.budget);
         let Self { shared, state, overlay, effects, .. } = self;
         let host = shared.host();
@@ -353,7 +356,7 @@ impl Draft {
         apply.window = shared.window.as_ref().filter(|_| self.is_repeatable);
         apply.is_proxied = is_proxied;
         apply.is_disk_full = self.is_disk_full;
-        apply.uncertainty = self.uncertainty;
+        apply.set_time(time);
         apply.single_deletions = shared.limits.single_deletions;
 
         let mut expired = 0;
@@ -373,6 +376,13 @@ impl Draft {
                     let key = apply.find_in(database, &name)?;
                     ByteString::divide(apply, &key)?;
                 }
+            }
+
+            let expired_ms = apply.undeleted_expired_ms();
+            if shared.expiry_mark.is_below(expired_ms) {
+                // A connection's thread must not wait for the disk.
+                refuse_if(apply.budget().is_brief(), CommandError::NotBrief)?;
+                shared.expiry_mark.raise(expired_ms, || time.earliest_ms());
             }
             Ok(())
         })?;
@@ -713,6 +723,13 @@ impl RedisExecutor {
                 if self.draft.changes != changes {
                     self.draft.shared.tally.count_progress(expiry::OPCODE_EXPIRE_RECEIPTS);
                 }
+            }
+            expiry::OPCODE_RAISE_MARK => {
+                let mark = &self.draft.shared.expiry_mark;
+                let earliest_ms = mark.time(self.time_ms, self.draft.uncertainty).earliest_ms();
+                let mark_ms = expiry::first_number(args).ok_or_else(malformed_request)?;
+                mark.raise(mark_ms.min(earliest_ms), || earliest_ms);
+                reply.ok();
             }
             opcode => {
                 let mut swept = 0;

@@ -17,7 +17,6 @@ use strandline_engine::{
 };
 use strandline_replication::Request;
 use strandline_replication::group::ReplyCache;
-use strandline_replication::group::TimeUncertainty;
 
 use super::budget::{
     Budget, COMPARISON_WORK, ELEMENT_OVERHEAD, ENTRY_REPLY_LEN_MAX, ENTRY_WRITE_LEN_MAX,
@@ -27,8 +26,9 @@ use super::cache::{Cache, Found};
 use super::collection::Collection;
 use super::events::{Event, EventClass, Events};
 use super::overlay::{Layered, ROW_OVERHEAD};
-use super::reader::{Lookups, Reader, Source};
+use super::reader::{EXPIRED_KEYS_MAX, Lookups, Reader, Source};
 use super::round::Change;
+use super::time::ExpiryTime;
 use crate::clients::{Broker, Message, Topic, Window};
 use crate::encoding::databases::Databases;
 use crate::encoding::head::{self, Head, Kind};
@@ -151,8 +151,8 @@ pub struct Apply<'a> {
     pub database: usize,
     /// The time of the request in Unix milliseconds.
     pub time_ms: u64,
-    /// How wrong that time may be, while no majority of the clocks agrees.
-    pub(crate) uncertainty: TimeUncertainty,
+    /// The reading from which that time is.
+    time: ExpiryTime,
     /// Randomness for commands that sample.
     pub random: Random,
     /// The subscribers that `PUBLISH` counts in its reply.
@@ -186,6 +186,10 @@ pub struct Apply<'a> {
     row_count: usize,
     /// The databases and keys that were found to have expired, or to have expired fields.
     expired: RefCell<Vec<(usize, Vec<u8>)>>,
+    /// The time by which those had all expired, or 0.
+    expired_ms: Cell<u64>,
+    /// The same for the expired keys that the request has found, and will not delete.
+    kept_expired_ms: u64,
     /// The databases and keys of long strings that were read in part.
     long_strings: Vec<(usize, Vec<u8>)>,
     /// Limits the expired hash fields that the request deletes in passing.
@@ -256,7 +260,7 @@ impl<'a> Apply<'a> {
             effects,
             database: usize::from(header.database),
             time_ms: header.time_ms,
-            uncertainty: TimeUncertainty::default(),
+            time: ExpiryTime::exact(header.time_ms),
             random: Random::new(header.seed),
             broker: None,
             window: None,
@@ -271,10 +275,23 @@ impl<'a> Apply<'a> {
             last_slot: Cell::new(None),
             budget,
             expired: RefCell::default(),
+            expired_ms: Cell::new(0),
+            kept_expired_ms: 0,
             long_strings: Vec::new(),
             field_slice: Slice::default(),
             lookups: Lookups::default(),
         }
+    }
+
+    /// Replaces the time of the request with one that may be uncertain.
+    pub(crate) fn set_time(&mut self, time: ExpiryTime) {
+        self.time = time;
+        self.time_ms = time.now_ms();
+    }
+
+    /// Returns the time of the request, with which new expiry times must be checked.
+    pub(crate) fn time(&self) -> ExpiryTime {
+        self.time
     }
 
     /// Notes that the request may add data, or aborts it if the disk is full.
@@ -347,7 +364,7 @@ impl<'a> Apply<'a> {
         let seed = self.random.next_u64();
         let mut scratch = Vec::new();
         let source = Source::View(&self.changes);
-        let reader = Reader::new(source, database, self.time_ms, seed, &mut scratch);
+        let reader = Reader::new(source, database, self.time_ms, seed, &mut scratch).at(self.time);
         let reader = reader.owning(self.state.shard.restriction().cloned());
         let mut reader = reader.in_entry(&self.budget, self.footprint.get());
         reader.block_keys = self.state.databases.block_keys;
@@ -357,6 +374,11 @@ impl<'a> Apply<'a> {
         self.lookups = reader.lookups;
         let in_database = |key| (self.database, key);
         let expired = reader.expired.take();
+        let expired_ms = reader.expired_ms();
+        self.expired_ms.update(|latest_ms| latest_ms.max(expired_ms));
+        if expired.len() > EXPIRED_KEYS_MAX {
+            self.kept_expired_ms = self.kept_expired_ms.max(expired_ms);
+        }
         let long_string = reader.long_string.take();
         let noted = expired.iter().chain(&long_string);
         let noted_len = noted.map(|key| key.len() + ELEMENT_OVERHEAD).sum();
@@ -389,10 +411,8 @@ impl<'a> Apply<'a> {
         &mut self,
         delete_fields: impl Fn(&mut Self, &KeyState) -> Result<bool>,
     ) -> Result<u64> {
-        // A time that may be ahead of the majority's clocks only hides keys.
-        let is_certain = self.uncertainty.ahead_ms == 0;
         let mut count = 0;
-        for (database, name) in self.expired.take().into_iter().filter(|_| is_certain) {
+        for (database, name) in self.expired.take() {
             self.start_request();
             let key = self.find_in(database, &name)?;
             if key.is_expired {
@@ -403,7 +423,14 @@ impl<'a> Apply<'a> {
             }
         }
         self.expired.get_mut().clear();
+        self.expired_ms.take();
         Ok(count)
+    }
+
+    /// Returns the time by which the expired keys that the request has found and left had all
+    /// expired, or 0.
+    pub(crate) fn undeleted_expired_ms(&self) -> u64 {
+        self.expired_ms.get().max(self.kept_expired_ms)
     }
 
     /// Returns whether the subscribers that the client sees are those of all nodes.
@@ -471,6 +498,7 @@ impl<'a> Apply<'a> {
         }
         self.round_len_max += self.changes.overlay.round_len().saturating_sub(before);
         self.expired.get_mut().clear();
+        self.kept_expired_ms = self.undeleted_expired_ms();
         self.long_strings.clear();
         Ok(result)
     }
@@ -622,8 +650,14 @@ impl<'a> Apply<'a> {
         self.budget
             .count_row(user_key.len() + stored.as_ref().map_or(0, |head| head.encoded().len()))?;
 
-        let is_expired = stored.as_ref().is_some_and(|head| head.is_expired(self.time_ms));
-        if is_expired {
+        if let Some(head) = &stored {
+            self.time.check_head(head)?;
+        }
+        let expired = stored.as_ref().filter(|head| head.is_expired(self.time_ms));
+        let is_expired = expired.is_some();
+        if let Some(head) = expired {
+            let expired_ms = head.expired_by_ms(self.time.certain_ms());
+            self.expired_ms.update(|latest_ms| latest_ms.max(expired_ms));
             self.budget.count_noted(user_key.len() + ELEMENT_OVERHEAD)?;
             self.expired.borrow_mut().push((database, user_key.to_vec()));
         }

@@ -120,6 +120,11 @@ impl Budget {
         Self::with_work_max(BRIEF_WORK_MAX)
     }
 
+    /// Returns whether the request may be running on a thread that others wait for.
+    pub(crate) fn is_brief(&self) -> bool {
+        self.work_max < WORK_MAX
+    }
+
     /// Creates the budget of a request that may take long, and that `switch` stops.
     pub fn stopped_by(switch: &KillSwitch) -> Self {
         Self { switch: Some(switch.clone()), ..Self::with_work_max(WORK_MAX) }
@@ -289,7 +294,7 @@ impl Budget {
         let total = self.work_units.get().saturating_add(work_units);
         self.work_units.set(total);
         if total > self.work_max {
-            refuse_if(self.work_max < WORK_MAX, CommandError::NotBrief)?;
+            refuse_if(self.is_brief(), CommandError::NotBrief)?;
             return check_size(total, self.work_max, "units of work");
         }
         self.switch.as_ref().and_then(KillSwitch::cause).map_or(Ok(()), |cause| Err(cause.into()))

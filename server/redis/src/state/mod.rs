@@ -14,5 +14,6 @@ pub mod overlay;
 pub mod reader;
 pub mod round;
 mod rows;
+pub mod time;
 
 pub use crate::clients::events;

@@ -1,9 +1,10 @@
 //! The interface of read commands: one database at one point in time.
 //!
 //! A key that has expired is hidden, even if its deletion has not been logged yet. The reader notes
-//! such keys, so that the caller can have them deleted before it replies.
+//! such keys, so that the caller can have them deleted before it replies, or else raise the
+//! store's [mark](super::time).
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::sync::Arc;
 
 use strandline_disk::random::Random;
@@ -13,6 +14,7 @@ use super::budget::{Budget, ELEMENT_OVERHEAD, READ_REPLY_LEN_MAX, Store};
 use super::cache::{Cache, Found};
 use super::collection::Collection;
 use super::overlay::key_of;
+use super::time::ExpiryTime;
 use crate::encoding::databases::Database;
 use crate::encoding::head::{Head, Kind};
 use crate::encoding::{DATA, key};
@@ -63,6 +65,10 @@ pub struct Reader<'a> {
     pub lookups: Lookups,
     /// The keys that were found to have expired, or to have expired fields.
     pub(super) expired: RefCell<Vec<Vec<u8>>>,
+    /// The time by which they had all expired, including those that are too many to list, or 0.
+    expired_ms: Cell<u64>,
+    /// The reading from which `now_ms` is.
+    time: ExpiryTime,
     /// The key of a long string that is stored whole and was read in part.
     pub(crate) long_string: Option<Vec<u8>>,
     /// The number of keys in the blocks of rules, by which `RANDOMKEY` weighs them.
@@ -97,6 +103,8 @@ impl<'a> Reader<'a> {
             random: Random::new(seed),
             lookups: Lookups::default(),
             expired: RefCell::default(),
+            expired_ms: Cell::new(0),
+            time: ExpiryTime::exact(now_ms),
             long_string: None,
             block_keys: 0,
             source,
@@ -108,6 +116,14 @@ impl<'a> Reader<'a> {
             own_budget: Budget::brief(),
             scratch,
         }
+    }
+
+    /// Replaces the time with one that may be uncertain.
+    #[must_use]
+    pub fn at(mut self, time: ExpiryTime) -> Self {
+        self.now_ms = time.now_ms();
+        self.time = time;
+        self
     }
 
     /// Restricts the reader to the slots of its group. `ownership` must be as old as the source;
@@ -264,7 +280,11 @@ impl<'a> Reader<'a> {
         self.budget()
             .count_row(user_key.len() + head.as_ref().map_or(0, |head| head.encoded().len()))?;
 
-        let head = head.filter(|head| self.is_live(user_key, head));
+        if let Some(stored) = &head
+            && !self.is_live(user_key, stored)?
+        {
+            head = None;
+        }
         match head {
             Some(_) => self.lookups.hits += 1,
             None => self.lookups.misses += 1,
@@ -272,17 +292,36 @@ impl<'a> Reader<'a> {
         Ok(head)
     }
 
+    /// Returns whether a stored key has expired, and fails if the clocks differ on that.
+    #[inline]
+    pub(crate) fn has_expired(&self, head: &Head) -> Result<bool, CommandError> {
+        self.time.check_head(head)?;
+        Ok(head.is_expired(self.now_ms))
+    }
+
     /// Returns whether a stored key has not expired, and notes it otherwise.
-    pub(crate) fn is_live(&self, user_key: &[u8], head: &Head) -> bool {
-        let is_expired = head.is_expired(self.now_ms);
+    pub(crate) fn is_live(&self, user_key: &[u8], head: &Head) -> Result<bool, CommandError> {
+        let is_expired = self.has_expired(head)?;
         if is_expired {
-            self.note_expired(user_key);
+            self.note_expired(user_key, self.expired_by_ms(head));
         }
-        !is_expired
+        Ok(!is_expired)
+    }
+
+    /// Returns the time by which a key, or those of its fields that have expired, had done so.
+    pub(crate) fn expired_by_ms(&self, head: &Head) -> u64 {
+        head.expired_by_ms(self.time.certain_ms())
+    }
+
+    /// Returns the time by which all keys and fields that were found to have expired had done so, or
+    /// 0 if there are none.
+    pub fn expired_ms(&self) -> u64 {
+        self.expired_ms.get()
     }
 
     /// Notes a key that has expired or has expired fields, so that the executor deletes them.
-    pub(crate) fn note_expired(&self, user_key: &[u8]) {
+    pub(crate) fn note_expired(&self, user_key: &[u8], expired_ms: u64) {
+        self.expired_ms.update(|latest_ms| latest_ms.max(expired_ms));
         let mut expired = self.expired.borrow_mut();
         if expired.len() <= EXPIRED_KEYS_MAX && expired.last().is_none_or(|last| last != user_key) {
             expired.push(user_key.to_vec());
@@ -349,7 +388,7 @@ pub fn keys_in_slot(reader: &Reader<'_>, slot: u16, count: usize) -> Result<Vec<
             }
             let (data_key, value) = row?;
             reader.budget().count_bytes(data_key.len() + ELEMENT_OVERHEAD)?;
-            if !Head::decode(value)?.is_expired(reader.now_ms) {
+            if !Head::decode(value)?.is_expired(reader.time.certain_ms()) {
                 keys.push(key::user_key(&data_key).to_vec());
             }
         }

@@ -75,7 +75,7 @@ impl Hash {
     pub fn read(reader: &mut Reader<'_>, key: &[u8], head: Option<&Head>) -> Result<Self> {
         let mut hash = Self::open(reader, Collection::open(head, Kind::Hash)?, reader.now_ms)?;
         if hash.count_through(reader, hash.times.passed_ms)? < hash.expired {
-            reader.note_expired(key);
+            reader.note_expired(key, head.map_or(0, |head| reader.expired_by_ms(head)));
         }
         Ok(hash)
     }

@@ -307,7 +307,8 @@ pub(super) async fn keys(
                     let mut scratch = Vec::new();
                     let source = Source::View(view);
                     let database = redis.directory.get(0);
-                    let reader = Reader::new(source, database, store.now_ms(), 0, &mut scratch);
+                    let reader =
+                        Reader::new(source, database, 0, 0, &mut scratch).at(store.expiry_time());
                     keys_in_slot(
                         &reader.owning(redis.slots.ownership()).within(&budget),
                         slot,

@@ -22,6 +22,7 @@ use strandline_redis::slots::Ownership;
 use strandline_redis::state::budget::Budget;
 use strandline_redis::state::kill_switch::KillSwitch;
 use strandline_redis::state::reader::{Reader, Source};
+use strandline_redis::state::time::ExpiryTime;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::{ReadJob, Reads, copy_commands};
@@ -141,7 +142,7 @@ struct State<'a> {
     commands: Vec<(Database, Args<'a>)>,
     view: View,
     ownership: Option<Arc<Ownership>>,
-    now_ms: u64,
+    time: ExpiryTime,
 }
 
 impl<'a> State<'a> {
@@ -157,7 +158,7 @@ impl<'a> State<'a> {
                 view: job.store.view(),
                 commands: commands.iter().map(resolve).collect(),
                 ownership: redis.slots.ownership(),
-                now_ms: job.store.now_ms(),
+                time: job.store.expiry_time(),
             };
             if job.store.is_unmoved(moves) {
                 return state;
@@ -181,7 +182,8 @@ impl<'a> State<'a> {
         let seed = self.job.seed ^ at as u64;
         let mut scratch = Vec::new();
         let source = Source::View(&self.view);
-        let mut reader = Reader::new(source, database, self.now_ms, seed, &mut scratch)
+        let mut reader = Reader::new(source, database, 0, seed, &mut scratch)
+            .at(self.time)
             .owning(self.ownership.clone())
             .covering(self.job.extent)
             .within(budget);
@@ -204,6 +206,7 @@ impl<'a> State<'a> {
             let started = Instant::now();
             let (result, lookups) = self.execute(at, budget, &mut reply, |reader, result| {
                 found.reads.needs_upkeep |= reader.needs_upkeep();
+                self.job.store.keep_expired(reader.expired_ms());
                 if result.is_ok() {
                     found.held_len = found.held_len.max(budget.held_len());
                 }

@@ -169,7 +169,7 @@ impl ReadJob {
         budget: &Budget,
     ) -> Result<Reads, Obstacle> {
         let redis = self.store.redis();
-        let now_ms = self.store.now_ms();
+        let time = self.store.expiry_time();
         let mut scratch = Vec::new();
         let grant = self.server.client_memory.grant(READ_REPLY_LEN_MAX);
         with_view(&self.store, |view| {
@@ -188,7 +188,8 @@ impl ReadJob {
                 };
                 let database = redis.directory.get(selected);
                 let seed = self.seed ^ number;
-                let mut reader = Reader::new(source, database, now_ms, seed, &mut scratch)
+                let mut reader = Reader::new(source, database, 0, seed, &mut scratch)
+                    .at(time)
                     .owning(redis.slots.ownership())
                     .covering(self.extent)
                     .within(budget);
@@ -200,6 +201,11 @@ impl ReadJob {
                 if let Some(obstacle) = failure.as_ref().and_then(Obstacle::of) {
                     return Err(obstacle);
                 }
+                if !may_wait && self.store.could_revive(reader.expired_ms()) {
+                    return Err(Obstacle::Disk);
+                }
+                self.store.keep_expired(reader.expired_ms());
+
                 let error = failure.map(|failure| self.server.error_of(failure));
                 let sender = Sender::Client(self.client);
                 let error = error.as_ref();

@@ -10,6 +10,7 @@ use strandline_redis::executor::Sender;
 use strandline_redis::resp::{Args, Reply};
 use strandline_redis::state::budget::Store as _;
 use strandline_redis::state::reader::{Lookups, Reader, Source};
+use strandline_redis::state::time::ExpiryTime;
 
 use crate::clients::ClientState;
 use crate::core::routing::Miss;
@@ -23,6 +24,8 @@ pub(crate) struct ReadOutcome {
     pub(crate) lookups: Lookups,
     /// See [`Reader::needs_upkeep`].
     pub(crate) needs_upkeep: bool,
+    /// See [`Reader::expired_ms`].
+    pub(crate) expired_ms: u64,
 }
 
 /// The state with which a connection reads committed data.
@@ -36,7 +39,7 @@ pub(crate) struct ReadState {
     /// The count of database moves when the view was taken.
     moves: u64,
     /// The time at the last clock read.
-    now_ms: u64,
+    time: ExpiryTime,
     /// The time spent executing commands since then.
     since_clock_read: Duration,
     /// A longer reply fails, and must be streamed instead.
@@ -51,11 +54,11 @@ impl ReadState {
     }
 
     /// Makes the next read take a new view and a new confirmation, perhaps of another store.
-    pub(crate) fn forget(&mut self, now_ms: u64) {
+    pub(crate) fn forget(&mut self, time: ExpiryTime) {
         self.view = None;
         self.confirmation = None;
         self.moves = u64::MAX;
-        self.now_ms = now_ms;
+        self.time = time;
     }
 
     /// Returns whether the group has confirmed that reads are current, if it has been asked.
@@ -73,15 +76,15 @@ impl ReadState {
     }
 
     /// Sets the time by which keys expire.
-    pub(crate) fn set_clock(&mut self, now_ms: u64) {
-        self.now_ms = now_ms;
+    pub(crate) fn set_clock(&mut self, time: ExpiryTime) {
+        self.time = time;
     }
 
     /// Counts the time that a command took, and reads the clock again if enough has passed.
-    pub(crate) fn count_time(&mut self, elapsed: Duration, now_ms: impl FnOnce() -> u64) {
+    pub(crate) fn count_time(&mut self, elapsed: Duration, time: impl FnOnce() -> ExpiryTime) {
         self.since_clock_read += elapsed;
         if self.since_clock_read >= CLOCK_REFRESH_INTERVAL {
-            self.now_ms = now_ms();
+            self.time = time();
             self.since_clock_read = Duration::ZERO;
         }
     }
@@ -123,7 +126,8 @@ impl ReadState {
                 continue;
             }
 
-            let mut reader = Reader::new(source, database, self.now_ms, seed, &mut self.scratch)
+            let mut reader = Reader::new(source, database, 0, seed, &mut self.scratch)
+                .at(self.time)
                 .owning(ownership)
                 .without_waiting();
             reader.block_keys = directory.block_keys();
@@ -136,7 +140,8 @@ impl ReadState {
                     store.redis().host().note_conflict(block, args, Sender::Client(0));
                 }
                 let needs_upkeep = reader.needs_upkeep();
-                return ReadOutcome { result, lookups: reader.lookups, needs_upkeep };
+                let expired_ms = reader.expired_ms();
+                return ReadOutcome { result, lookups: reader.lookups, needs_upkeep, expired_ms };
             }
             output.truncate(before);
         }

@@ -11,6 +11,7 @@ use strandline_redis::encoding::slot::slot_of;
 use strandline_redis::error::CommandError;
 use strandline_redis::resp::Args;
 use strandline_redis::slots::Ownership;
+use strandline_redis::state::time::ExpiryTime;
 use strandline_replication::cluster::{DEFAULT_DATABASE, Database};
 
 use super::{Cause, Division, Miss, Routing};
@@ -273,9 +274,9 @@ impl Route {
         self.get().is_some_and(|current| Arc::ptr_eq(current, store))
     }
 
-    /// Returns the time by which the store's keys expire, in milliseconds since the Unix epoch.
-    pub fn now_ms(&self) -> u64 {
-        self.get().map_or_else(clock::now_ms, |store| store.now_ms())
+    /// Returns the time by which the store's keys expire.
+    pub fn expiry_time(&self) -> ExpiryTime {
+        self.get().map_or_else(|| ExpiryTime::exact(clock::now_ms()), |store| store.expiry_time())
     }
 
     /// Whether the current store has already been found suitable for such a command.

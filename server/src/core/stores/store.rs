@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use strandline_disk::{Disk, SyncMethod};
-use strandline_engine::{Engine, EntryHeader, EntryKind, Resumable, View};
+use strandline_engine::{Engine, EntryHeader, EntryKind, Index, Resumable, SeenExpired, View};
 use strandline_node::platform::clock::Instant;
 use strandline_node::platform::thread;
 use strandline_node::{GroupHandle, GroupId, MemberRole, Proposed};
@@ -15,6 +15,7 @@ use strandline_redis::executor::expiry::Backlog;
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::executor::{Executed, OPCODE_RELEASE};
 use strandline_redis::request::{self, Envelope};
+use strandline_redis::state::time::ExpiryTime;
 use strandline_replication::group::Deadline;
 
 use super::fitness::Fitness;
@@ -36,17 +37,17 @@ pub(crate) struct Housekeeping<'a> {
 }
 
 impl Housekeeping<'_> {
-    /// Waits for the requests, and returns for each whether it was executed.
-    pub(crate) fn wait(self) -> Vec<bool> {
-        let mut executed = Vec::new();
+    /// Waits for the requests, and returns the reply of each that was executed.
+    pub(crate) fn wait(self) -> Vec<Option<Vec<u8>>> {
+        let mut replies = Vec::new();
         for proposed in self.proposed {
             let outcome = proposed.wait(self.deadline.saturating_duration_since(Instant::now()));
             if let Err(failure) = &outcome {
                 tracing::debug!(?failure, "housekeeping is postponed");
             }
-            executed.push(outcome.is_ok());
+            replies.push(outcome.ok());
         }
-        executed
+        replies
     }
 }
 
@@ -102,6 +103,8 @@ impl Store {
         let deletions = Mutex::new((Vec::new(), Instant::now()));
         let exports = Mutex::default();
         let watchdog = Watchdog::default();
+        let seen_expired = SeenExpired::new(disk.clone(), &group.id().dir(&dir));
+        redis.expiry_mark.attach(seen_expired, Index(group.engine().log().last().0));
         Store {
             group,
             database,
@@ -247,9 +250,29 @@ impl Store {
         &self.redis
     }
 
-    /// The time by which keys expire, in milliseconds since the Unix epoch.
+    /// The group's time, in milliseconds since the Unix epoch.
     pub fn now_ms(&self) -> u64 {
         self.group.now_ms()
+    }
+
+    /// The time by which keys expire.
+    pub fn expiry_time(&self) -> ExpiryTime {
+        let uncertainty = self.group.time_uncertainty();
+        self.redis.expiry_mark.time(self.group.now_ms(), uncertainty)
+    }
+
+    /// Whether a reply that tells of keys which had expired by `expired_ms` must wait for
+    /// [`keep_expired`](Self::keep_expired).
+    pub(crate) fn could_revive(&self, expired_ms: u64) -> bool {
+        self.redis.expiry_mark.is_below(expired_ms) && self.group.knows_time()
+    }
+
+    /// Keeps the keys that had expired by `expired_ms` from returning if the clock is set back. This
+    /// may wait for the disk.
+    pub(crate) fn keep_expired(&self, expired_ms: u64) {
+        if self.could_revive(expired_ms) {
+            self.redis.expiry_mark.raise(expired_ms, || self.expiry_time().earliest_ms());
+        }
     }
 
     /// The disk and the directory.
@@ -358,6 +381,7 @@ impl Store {
     ///
     /// As for [`GroupHandle::close`].
     pub fn close(&self) -> strandline_node::Result<()> {
+        self.redis.expiry_mark.close();
         self.group.close()
     }
 }

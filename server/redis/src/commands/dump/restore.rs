@@ -47,7 +47,7 @@ pub(super) fn restore(apply: &mut Apply<'_>, args: Args<'_>, reply: &mut Reply<'
     let mut expire_ms = match numbers::integer(args.at(2))? {
         ..0 => return refuse("ERR Invalid TTL value, must be >= 0"),
         0 => None,
-        time if is_absolute => Some(time.unsigned_abs()),
+        time if is_absolute => Some(apply.time().check_deadline(time.unsigned_abs())?),
         ttl => {
             let time = ttl.checked_add_unsigned(PX.start_ms(apply, ttl.unsigned_abs())?);
             Some(time.ok_or(CommandError::InvalidExpire("restore"))?.unsigned_abs())
@@ -111,7 +111,9 @@ fn restore_collection(
                 sorted_set.update(apply, name, None, score)?;
             }
             // A field that has expired is left out.
-            Element::HashField(_, _, Some(expire_ms)) if expire_ms <= apply.time_ms => {}
+            Element::HashField(_, _, Some(expire_ms)) if expire_ms <= apply.time_ms => {
+                apply.time().check_deadline(expire_ms)?;
+            }
             Element::HashField(field, value, expire_ms) => {
                 require(hash.insert(apply, field, value)?)?;
                 if let Some(expire_ms) = expire_ms {

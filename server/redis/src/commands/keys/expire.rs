@@ -1,8 +1,7 @@
 //! Commands that set, query and remove expiry times.
 //!
 //! A relative time counts from the time of the log entry. A time in the past deletes the key at
-//! once. While no majority of the clocks agrees, a relative time is extended by the span for which
-//! the entry's time may be behind, so that the key does not expire early after the correction.
+//! once. Either can be [refused](crate::state::time) while the time is uncertain.
 
 use crate::commands::prelude::*;
 
@@ -31,14 +30,11 @@ impl TimeForm {
 
     /// Like [`base_ms`](Self::base_ms), for setting the time `ms`.
     pub(crate) fn start_ms(self, apply: &Apply<'_>, ms: u64) -> Result<u64, CommandError> {
-        if !self.is_relative || ms == 0 {
-            return Ok(self.base_ms(apply.time_ms));
+        match (self.is_relative, ms) {
+            (false, _) => apply.time().check_deadline(ms).map(|_| 0),
+            (true, 0) => Ok(apply.time_ms),
+            (true, _) => apply.time().start_of_ms(ms),
         }
-        let behind_ms = apply.uncertainty.lengthening_ms(ms).map_err(|reason| {
-            // The whole request is undone, or a transaction would leave its key without a time.
-            CommandError::Aborted(format!("TRYAGAIN {reason}"))
-        })?;
-        Ok(apply.time_ms.saturating_add(behind_ms))
     }
 
     /// Parses a time that must be positive. `name` is the command's name for error messages.

@@ -115,7 +115,7 @@ pub(super) fn scan(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
         let type_name = head.kind().name().as_bytes();
         if options.type_name.is_none_or(|wanted| wanted.eq_ignore_ascii_case(type_name))
             && options.matches(reader, key::user_key(&data_key))?
-            && reader.is_live(key::user_key(&data_key), &head)
+            && reader.is_live(key::user_key(&data_key), &head)?
         {
             found.push(data_key);
         }
@@ -147,7 +147,7 @@ pub(super) fn keys(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
         let (data_key, head) = row?;
         let name = key::user_key(&data_key);
         // The reply says nothing about a key that does not match, so that need not be deleted.
-        if reader.budget().matches(wanted, name, false)? && reader.is_live(name, &head) {
+        if reader.budget().matches(wanted, name, false)? && reader.is_live(name, &head)? {
             reader.budget().count_bytes(data_key.len() + KEY_OVERHEAD)?;
             len += data_key.len() + KEY_OVERHEAD;
             found.push(data_key);
@@ -212,11 +212,13 @@ fn following(reader: &Reader<'_>, whole: Range, start: Vec<u8>) -> Result<Option
         .chain([before].into_iter().flat_map(|range| stored_keys(reader, range)));
 
     let mut expired = Vec::new();
+    let mut expired_ms = 0;
     for row in rows {
         let (data_key, head) = row?;
-        if !head.is_expired(reader.now_ms) {
+        if !reader.has_expired(&head)? {
             return Ok(Some(data_key));
         }
+        expired_ms = expired_ms.max(reader.expired_by_ms(&head));
         if expired.len() <= EXPIRED_KEYS_MAX {
             reader.budget().count_bytes(data_key.len() + KEY_OVERHEAD)?;
             expired.push(data_key);
@@ -225,7 +227,7 @@ fn following(reader: &Reader<'_>, whole: Range, start: Vec<u8>) -> Result<Option
 
     // Only an empty reply tells the client that these keys have expired.
     for data_key in &expired {
-        reader.note_expired(key::user_key(data_key));
+        reader.note_expired(key::user_key(data_key), expired_ms);
     }
     Ok(None)
 }
