@@ -26,6 +26,7 @@ use crate::core::stores::Deletion;
 use crate::replicaof::store::StandaloneStore;
 use crate::replicaof::store::retention::Retention;
 use crate::runtime::caches::{self, CacheWatch};
+use crate::runtime::import_watch::ImportWatch;
 use crate::runtime::mark_watch::MarkWatch;
 use crate::runtime::slot_watch::SlotWatch;
 
@@ -166,6 +167,10 @@ pub fn run(server: &Arc<Server>) {
             rest = rest.min(rest_after(store, slices, begun.elapsed()));
         }
     }
+
+    for duties in all {
+        duties.imports.finish();
+    }
 }
 
 /// Proposes the due requests of all stores together, so that they share one round trip. Returns for
@@ -212,6 +217,7 @@ struct Duties {
     caches: CacheWatch,
     slots: SlotWatch,
     mark: MarkWatch,
+    imports: ImportWatch,
     writes: Writes,
     space: Space,
     retention: Retention,
@@ -235,6 +241,7 @@ impl Duties {
             caches: CacheWatch::default(),
             slots: SlotWatch::default(),
             mark: MarkWatch::default(),
+            imports: ImportWatch::default(),
             writes: Writes { applied: Index(0), since: now, flushed: Index(0), log_bytes: 0 },
             space: Space::default(),
             retention: Retention::default(),
@@ -305,6 +312,7 @@ impl Duties {
         let time = store.expiry_time();
         let expires =
             time.is_held() || server.config().active_expire && time.certain_ms() == time.now_ms();
+        self.imports.check(server, &self.store);
         self.caches.check(store, expires);
         self.slots.check(server, store);
 

@@ -4,6 +4,7 @@ mod caches;
 mod full_disk;
 pub(crate) mod host;
 pub mod housekeeping;
+mod import_watch;
 mod mark_watch;
 pub(crate) mod member;
 mod slot_watch;

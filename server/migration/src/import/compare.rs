@@ -11,10 +11,11 @@ use serde::Serialize;
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::temp_dir;
 use strandline_client::Reply;
+use strandline_redis::executor::postponed::original;
 use strandline_redis::rdb::{Element, Record, Value};
 
 use super::destination::{Destination, quote, successful};
-use super::{Options, Snapshot, expiry, now_ms, pieces, refused};
+use super::{Options, Snapshot, now_ms, pieces, refused};
 
 /// Keys are compared in batches of at most this many keys or bytes.
 pub(super) const BATCH_KEYS: usize = 500;
@@ -217,7 +218,7 @@ fn check(
     let mut verdicts = Vec::new();
     for ((key, expected), (time, value)) in batch.drain(..).zip(found) {
         let has_no_lasting_fields = expected.value.at(now_ms) == 0;
-        let time = expiry::original(time).filter(|_| args.postpones).unwrap_or(time);
+        let time = original(time).filter(|_| args.postpones).unwrap_or(time);
         let difference = match value {
             None if is_expiring(expected.expire_ms) || has_no_lasting_fields => continue,
             None => Some("is missing"),

@@ -25,6 +25,7 @@ use strandline_redis::encoding::key::{
     CURSOR_MAX, USER_KEY_LEN_MAX, cursor_of_slot, slot_of_cursor,
 };
 use strandline_redis::encoding::slot::{SLOT_COUNT, slot_of};
+use strandline_redis::executor::postponed::{LEASES_MS, MARKER};
 use strandline_redis::rdb::{Family, Record};
 use strandline_redis::resp::parse_unsigned;
 use strandline_redis::types::STRING_LEN_MAX;
@@ -32,10 +33,9 @@ use strandline_replication::cluster::SlotSet;
 
 use super::division::Division;
 use super::receipts::{PREFIX_LEN, Receipts, is_idempotent};
-use super::refused;
-use super::resume::MARKER;
 use super::router::{Repeat, Request, Route, Router, field_of};
 use super::source::{Endpoint, Part};
+use super::{now_ms, refused};
 
 /// A wave is sent when its commands write about this many bytes.
 pub(super) const WAVE_LEN: usize = 1 << 20;
@@ -61,9 +61,12 @@ pub(super) fn len_of(command: &Command) -> usize {
 }
 
 /// The key that tells a later import that this one is [unfinished](super::resume).
+#[derive(Clone)]
 struct Marker {
     key: Vec<u8>,
     value: Vec<u8>,
+    /// Whether its expiry time is the import's [lease](strandline_redis::executor::postponed).
+    has_lease: bool,
     checked: Instant,
 }
 
@@ -505,11 +508,11 @@ impl Destination {
         }
 
         // The command would move or delete the marker.
-        let marker = self.marker.as_ref().map(|marker| (marker.key.clone(), marker.value.clone()));
+        let marker = self.marker.clone();
         self.remove_marker()?;
         let result = self.ask_everywhere(&arguments, !is(0, "swapdb"));
-        if let Some((key, value)) = marker {
-            self.set_marker(&key, value)?;
+        if let Some(Marker { key, value, has_lease, .. }) = marker {
+            self.set_marker(&key, value, has_lease)?;
         }
         result.map(drop)
     }
@@ -668,19 +671,27 @@ impl Destination {
     }
 
     /// Writes the marker, and returns whether the user may do so. From now on, writes fail if the
-    /// marker has been changed.
-    pub(super) fn set_marker(&mut self, key: &[u8], value: Vec<u8>) -> Result<bool> {
+    /// marker has been changed, or if it `has_lease` and the server has revoked that.
+    pub(super) fn set_marker(
+        &mut self,
+        key: &[u8],
+        value: Vec<u8>,
+        has_lease: bool,
+    ) -> Result<bool> {
         if self.marker.as_ref().is_some_and(|marker| marker.value == value) {
             return Ok(true);
         }
 
         self.check_marker()?;
-        if self.ask_marker(&[b"GET", key])?.is_none()
-            || self.ask_marker(&[b"SET", key, &value])?.is_none()
-        {
+        let lease = next_lease();
+        let mut set = vec![&b"SET"[..], key, &value];
+        if has_lease {
+            set.extend([&b"PXAT"[..], lease.as_bytes()]);
+        }
+        if self.ask_marker(&[b"GET", key])?.is_none() || self.ask_marker(&set)?.is_none() {
             return Ok(false);
         }
-        self.watch_marker(key, value);
+        self.watch_marker(key, value, has_lease);
 
         // Strandline keeps either all acknowledged writes or, on a new disk, not even the marker.
         // At level `memory` it can keep the marker and lose keys that have been compared already.
@@ -691,8 +702,37 @@ impl Destination {
     }
 
     /// Makes later writes fail unless the marker still has this value.
-    pub(super) fn watch_marker(&mut self, key: &[u8], value: Vec<u8>) {
-        self.marker = Some(Marker { key: key.to_vec(), value, checked: Instant::now() });
+    pub(super) fn watch_marker(&mut self, key: &[u8], value: Vec<u8>, has_lease: bool) {
+        self.marker = Some(Marker { key: key.to_vec(), value, has_lease, checked: Instant::now() });
+    }
+
+    /// Renews the lease of the marker `key`, unless the server has revoked it.
+    pub(super) fn renew_lease(&mut self, key: &[u8]) -> Result<()> {
+        self.router.allow_restarts();
+        self.ask_marker(&[b"PEXPIREAT", key, next_lease().as_bytes(), b"GT"]).map(drop)
+    }
+
+    /// Closes the connections, and keeps what it knows of the nodes.
+    pub(super) fn close_connections(&mut self) {
+        self.router.close_connections();
+    }
+
+    /// Tells the server that no time is postponed any more.
+    pub(super) fn end_lease(&mut self) -> Result<()> {
+        self.check_marker()?;
+        let Some(Marker { key, .. }) = self.marker.clone() else { return Ok(()) };
+        self.ask_marker(&[b"PERSIST", &key]).map(drop)
+    }
+
+    fn check_lease(&mut self, key: &[u8]) -> Result<()> {
+        match self.ask_marker(&[b"PEXPIRETIME", key])? {
+            Some(Reply::Integer(time)) if !LEASES_MS.contains(&time) => Err(refused(
+                "the destination has not heard from this import for too long, and has let its keys \
+                 expire"
+                    .into(),
+            )),
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn has_marker(&self) -> bool {
@@ -708,7 +748,7 @@ impl Destination {
             self.marker.as_mut().filter(|marker| Some(&marker.value) == found.as_ref())
         {
             marker.checked = Instant::now();
-            return Ok(());
+            return if marker.has_lease { self.check_lease(&key) } else { Ok(()) };
         }
 
         self.marker = None;
@@ -864,6 +904,11 @@ impl Destination {
         let reply = self.execute(&[request])?.remove(0).remove(0);
         successful(&String::from_utf8_lossy(arguments[0]), reply)
     }
+}
+
+/// Returns an expiry time for a marker with a lease. The clock only makes it rise.
+fn next_lease() -> String {
+    LEASES_MS.start.saturating_add(now_ms()).min(LEASES_MS.end - 1).to_string()
 }
 
 /// Returns the keys of a command. That of an unknown command is assumed to be its first argument.

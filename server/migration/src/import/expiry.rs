@@ -6,7 +6,8 @@
 //! adds a constant of about 240 million years for a key, and 1,100 years for a hash field. Keys
 //! still disappear, because the source replicates a `DEL` when one expires. The real times are
 //! [restored](super::times) before or at the *switch*, which is the cutover at the end of the
-//! import. If the import ends before that, its [watchdog](super::watchdog) restores them.
+//! import. If the import ends before that, its [watchdog](super::watchdog) restores them, or else
+//! the [server](strandline_redis::executor::postponed).
 //!
 //! A postponed time of a key is recognized by lying in the range `POSTPONED_MS`. Other times stay
 //! as they are: those after the year 5138, which need no postponing, and those of the keys that the
@@ -17,12 +18,14 @@
 //! only the keys of its own slots.
 
 use std::cell::Cell;
-use std::ops::Range;
 
 use strandline_cli_common::error::{Error, Result};
 use strandline_client::Reply;
 use strandline_redis::encoding::head::FIELD_EXPIRE_MS_MAX;
 use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::executor::postponed::{
+    DISTANT_MS, FIELDS_POSTPONED_BY_MS, POSTPONED_MS, original,
+};
 use strandline_redis::rdb::{Family, Record};
 use strandline_redis::resp::parse_integer;
 use strandline_replication::cluster::SlotSet;
@@ -30,16 +33,6 @@ use strandline_replication::cluster::SlotSet;
 use super::destination::{Command, Destination, SCAN_COUNT, command, quote, scanned, successful};
 use super::keys::undecodable;
 use super::{now_ms, refused};
-
-/// The times of keys are postponed up to this one, which is in the year 5138.
-const DISTANT_MS: i64 = 100_000_000_000_000;
-/// The postponed times of keys, about 240 million years ahead. The range avoids the round numbers
-/// that applications use for "never", and has room for the present to be added to a relative time.
-/// Its ends are whole seconds, because some commands count in seconds.
-const POSTPONED_MS: Range<i64> =
-    7_654_300_000_000_000_000..7_654_300_000_000_000_000 + 2 * DISTANT_MS;
-/// About 1,100 years. The times of hash fields have a smaller range.
-const FIELDS_POSTPONED_BY_MS: u64 = FIELD_EXPIRE_MS_MAX / 2;
 
 /// The commands of [`restore_fields`], in a form that changes nothing.
 pub(super) const RESTORE_FIELDS_PROBES: [&str; 4] =
@@ -76,11 +69,6 @@ pub(super) fn check_record(record: &Record<'_>) -> Result<()> {
         postpone(&record.key, expire_ms)?;
     }
     postpone_fields(record).map(drop)
-}
-
-/// Returns the real expiry time if this one has been postponed.
-pub(super) fn original(expire_ms: i64) -> Option<i64> {
-    POSTPONED_MS.contains(&expire_ms).then(|| expire_ms - POSTPONED_MS.start)
 }
 
 /// Postpones all expiry times in a replicated command, and returns whether hash fields have any.

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::output::print_error;
 use strandline_cli_common::{interrupt, progress_bar};
+use strandline_redis::executor::postponed::Postponed;
 use strandline_redis::rdb::aof::{self, AofError, Commands};
 use strandline_redis::resp::parse_integer;
 use strandline_replication::cluster::SlotSet;
@@ -21,7 +22,6 @@ use super::follow::{self, Follower};
 use super::load::load;
 use super::resume::{Origin, Progress};
 use super::translate::translate;
-use super::watchdog::Postponed;
 use super::{Options, Report, Snapshot, copy, load_libraries, refuse_unsupported, refused, times};
 
 /// The databases and keys that the destination cannot hold, each with the reason.

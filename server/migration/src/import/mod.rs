@@ -51,6 +51,7 @@ use strandline_cli_common::output::print_error;
 use strandline_cli_common::{interrupt, outln, progress_bar, temp_dir};
 use strandline_node::platform::clock;
 use strandline_redis::commands::functions;
+use strandline_redis::executor::postponed::Postponed;
 use strandline_redis::rdb::{File, FileError, Record};
 use strandline_replication::cluster::SlotSet;
 
@@ -66,7 +67,6 @@ pub(crate) use resume::Progress;
 pub(crate) use source::Endpoint;
 use source::{COPY_IS_KEPT, Nodes};
 use spool::Spool;
-use watchdog::Postponed;
 
 /// An error names at most this many unsupported keys.
 const NAMED_KEYS_MAX: usize = 10;

@@ -16,13 +16,12 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use strandline_cli_common::error::Result;
 use strandline_cli_common::output::print_error;
+use strandline_redis::executor::postponed::{MARKER, Postponed};
 
 use super::destination::{Destination, MARKER_CHECK_INTERVAL, command, quote};
 use super::extensions::Positions;
-use super::watchdog::{Orders, Postponed, Watchdog};
+use super::watchdog::{Orders, Watchdog};
 use super::{Options, Snapshot, refused};
-
-pub(super) const MARKER: &str = "strandline-import:unfinished";
 
 /// Identifies the history of a source. Its address does not, because that changes in a failover and
 /// stays when a server returns empty.
@@ -53,6 +52,9 @@ struct Marker {
     /// The end of the names of the receipts. It differs between processes, so an import notices
     /// when another has taken over.
     receipts: String,
+    /// The keys whose times the server restores if the import loses its lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    postponed: Option<Postponed>,
 }
 
 /// The earlier attempts of this copy, as far as they have reached the destination.
@@ -63,8 +65,8 @@ pub(crate) struct Progress {
     source: String,
     /// This exists once keys may have been written.
     marker: Option<Marker>,
-    /// The keys that need a watchdog, until it has been started.
-    unwatched: Option<Postponed>,
+    /// The keys that need a watchdog and a lease.
+    postponed: Option<Postponed>,
     watchdog: Option<Watchdog>,
 }
 
@@ -112,7 +114,7 @@ impl Progress {
 
     /// Makes [`begin`](Self::begin) start a watchdog for these keys, unless this is an export.
     pub(super) fn note_postponed(&mut self, postponed: Postponed) {
-        self.unwatched = self.key.is_some().then_some(postponed);
+        self.postponed = self.key.is_some().then_some(postponed);
     }
 
     /// Waits for the watchdog, if there is one. See [`Watchdog::finish`].
@@ -144,9 +146,11 @@ impl Progress {
 
         let receipts = destination.receipt_suffix().to_owned();
         let is_resumed = self.marker.as_ref().is_some_and(|earlier| earlier.receipts != receipts);
-        let earlier = self.marker.replace(Marker { source: self.source.clone(), origin, receipts });
+        let postponed = self.postponed.clone();
+        let marker = Marker { source: self.source.clone(), origin, receipts, postponed };
+        let earlier = self.marker.replace(marker);
         self.save(destination)?;
-        if let Some(postponed) = self.unwatched.take() {
+        if let Some(postponed) = self.postponed.clone().filter(|_| self.watchdog.is_none()) {
             let receipts = destination.receipt_suffix().to_owned();
             let orders = Orders { postponed, marker: self.key.clone(), receipts };
             self.watchdog = Some(Watchdog::start(&orders)?);
@@ -180,7 +184,8 @@ impl Progress {
     pub(super) fn save(&mut self, destination: &mut Destination) -> Result<()> {
         let (Some(key), Some(marker)) = (&self.key, &self.marker) else { return Ok(()) };
 
-        if !destination.set_marker(key, serde_json::json!(marker).to_string().into())? {
+        let value = serde_json::json!(marker).to_string().into();
+        if !destination.set_marker(key, value, marker.postponed.is_some())? {
             print_error(format_args!(
                 "the user may not write the key {}, so this import cannot be resumed",
                 quote(key)
@@ -202,7 +207,7 @@ pub(super) fn adopt_marker(
         serde_json::from_slice(value).is_ok_and(|marker: Marker| marker.receipts == receipts)
     };
     let Some(value) = destination.read_marker(key)?.filter(is_own) else { return Ok(false) };
-    destination.watch_marker(key, value);
+    destination.watch_marker(key, value, false);
     Ok(true)
 }
 

@@ -123,6 +123,11 @@ impl Router {
         }
     }
 
+    /// Closes the connections. The next request makes a new one.
+    pub(super) fn close_connections(&mut self) {
+        self.connections.clear();
+    }
+
     /// Executes independent requests, and returns one reply for each of their commands. A request
     /// that is refused as a whole has only the reason, and one that its receipt confirms has none.
     pub(super) fn execute(

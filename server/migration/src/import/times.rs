@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::progress_bar;
 use strandline_client::Reply;
+use strandline_redis::executor::postponed::original;
 use strandline_replication::cluster::SlotSet;
 
 use super::compare::{self, BATCH_KEYS, CLOCK_SKEW_MS};
@@ -196,7 +197,7 @@ impl<'a> Times<'a> {
             };
             let place = (database, key.clone());
             self.near.remove(&place);
-            match expiry::original(time) {
+            match original(time) {
                 Some(real_ms) if real_ms < near_ms => self.near.insert(place),
                 Some(real_ms) => distant.push((place.1, real_ms)),
                 None if time < 0 || real == RealTime::Foreign => {}

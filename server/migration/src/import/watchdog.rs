@@ -6,6 +6,8 @@
 //! 1. Before the import writes a postponed time, it starts the *watchdog*: the same command with
 //!    [`VARIABLE`] set, in a process group of its own.
 //! 2. The watchdog waits for the end of its standard input, whose other end the import holds.
+//!    Meanwhile it renews the import's [lease](strandline_redis::executor::postponed). If both
+//!    processes are lost, as with their machine, the server therefore restores the times.
 //! 3. An import that succeeds kills it. After an error or a kill, the input ends, and the watchdog
 //!    restores all times.
 //!
@@ -20,22 +22,17 @@ use serde::{Deserialize, Serialize};
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::output::print_error;
 use strandline_cli_common::{process, program};
-use strandline_replication::cluster::SlotSet;
+use strandline_redis::executor::postponed::Postponed;
 
+use super::destination::Destination;
 use super::{Endpoint, ImportArgs, Options, connect, resume, times};
 
 /// Makes `strandline import` a watchdog. The prefix of settings is avoided.
 const VARIABLE: &str = "_STRANDLINE_IMPORT_WATCHDOG";
 /// The time that the destination gets for the writes that the import had already sent.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
-
-/// The keys whose times an import postpones.
-#[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct Postponed {
-    pub(super) slots: SlotSet,
-    /// Whether they can be hashes with expiring fields.
-    pub(super) has_fields: bool,
-}
+/// The interval between the renewals of the lease, which lasts for a minute.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The message from an import to its watchdog.
 #[derive(Debug, Deserialize, Serialize)]
@@ -85,24 +82,54 @@ pub(super) fn is_this_process() -> bool {
 /// Does the work of a watchdog.
 pub(super) fn run(args: &ImportArgs) -> Result<()> {
     // Without complete orders, the import has died before it has postponed anything.
-    let Ok(orders) = serde_json::from_reader(std::io::stdin().lock()) else { return Ok(()) };
-    std::thread::sleep(SETTLE_TIME);
+    let line = std::io::stdin().lines().next().and_then(|line| line.ok()).unwrap_or_default();
+    let Ok(orders) = serde_json::from_str::<Orders>(&line) else { return Ok(()) };
 
-    restore_times(args, &orders).inspect_err(|_| {
-        print_error(format_args!(
-            "some keys of the unfinished import may never expire; resume the import before you use \
-             the destination"
-        ));
-    })
-}
-
-fn restore_times(args: &ImportArgs, orders: &Orders) -> Result<()> {
     // The certificates of a destination without TLS are those of the source.
     let mut target = args.target.clone();
     if !target.access.tls {
         target.access.certificates = Default::default();
     }
-    let mut destination = connect(&Endpoint::of_node(&target, None)?)?;
+    let node = Endpoint::of_node(&target, None)?;
+    if let Some(key) = orders.marker.clone() {
+        let node = node.clone();
+        let receipts = orders.receipts.clone();
+        // The thread ends with the process.
+        std::thread::spawn(move || keep_lease(&node, &key, &receipts));
+    }
+
+    // An error also means that the import is gone.
+    let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+    std::thread::sleep(SETTLE_TIME);
+    restore_times(&node, &orders).inspect_err(|_| {
+        let fate = if orders.marker.is_some() { "expire late" } else { "never expire" };
+        print_error(format_args!(
+            "some keys of the unfinished import may {fate}; resume the import before you use the \
+             destination"
+        ));
+    })
+}
+
+/// Renews the lease for as long as the marker `key` belongs to the import with these `receipts`.
+fn keep_lease(node: &Endpoint, key: &[u8], receipts: &str) {
+    // It is kept after an error, because it knows the other nodes.
+    let mut known: Option<Destination> = None;
+    loop {
+        known = known.or_else(|| connect(node).ok());
+        if let Some(destination) = &mut known {
+            if resume::adopt_marker(key, receipts, destination).unwrap_or(true) {
+                // The import notices it if the lease runs out.
+                let _ = destination.renew_lease(key);
+            }
+            // The import may need the connection, if the server or a relay allows only a few.
+            destination.close_connections();
+        }
+        std::thread::sleep(RENEWAL_INTERVAL);
+    }
+}
+
+fn restore_times(node: &Endpoint, orders: &Orders) -> Result<()> {
+    let mut destination = connect(node)?;
     if let Some(key) = &orders.marker
         && !resume::adopt_marker(key, &orders.receipts, &mut destination)?
     {
@@ -114,7 +141,8 @@ fn restore_times(args: &ImportArgs, orders: &Orders) -> Result<()> {
     let Postponed { slots, has_fields } = &orders.postponed;
     let has_fields = *has_fields && destination.has_field_expiry();
     let restored = times::restore_all(&options, None, slots, &mut destination, has_fields)
-        .and_then(|()| destination.remove_receipts());
+        .and_then(|()| destination.remove_receipts())
+        .and_then(|()| destination.end_lease());
 
     // If another import has taken over, the times are its concern.
     let is_replaced = orders.marker.is_some() && !destination.has_marker();

@@ -15,7 +15,7 @@ pub(crate) mod collections;
 pub(crate) mod dump;
 pub mod functions;
 mod geo;
-mod keys;
+pub(crate) mod keys;
 pub mod numbered;
 mod prelude;
 mod server;

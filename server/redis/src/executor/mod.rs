@@ -21,6 +21,7 @@ mod broadcasts;
 pub mod expiry;
 mod host;
 pub mod machine;
+pub mod postponed;
 mod protocol;
 mod receipts;
 mod relocation;
@@ -238,7 +239,8 @@ impl<'a> Request<'a> {
             })
         };
         let opcode = self.envelope.opcode;
-        matches!(opcode, expiry::OPCODE_SWEEP) || protocol::commands(opcode, self.args).any(writes)
+        matches!(opcode, expiry::OPCODE_SWEEP | postponed::OPCODE_RESTORE_TIMES)
+            || protocol::commands(opcode, self.args).any(writes)
     }
 
     /// Starts it in `apply`, with the keys that it declares.
@@ -746,6 +748,7 @@ impl RedisExecutor {
                         }
                         expiry::OPCODE_RECLAIM_KEYS => expiry::reclaim_keys(apply, args),
                         expiry::OPCODE_RECLAIM_ELEMENTS => expiry::reclaim_elements(apply, args),
+                        postponed::OPCODE_RESTORE_TIMES => postponed::restore(apply, args, reply),
                         acl::OPCODE_SET_USER..=acl::OPCODE_UNSET_SETTINGS => {
                             if let Some(text) = calls.host.refusal(true) {
                                 return refuse(text);

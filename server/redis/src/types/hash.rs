@@ -294,6 +294,11 @@ impl Hash {
         self.fields.rows.put(apply, &time_key(name), &row)
     }
 
+    /// Returns the time and the name of the field that expires last, if any has a time.
+    pub(crate) fn last_expiring(&mut self, store: &dyn Store) -> Result<Option<(u64, Vec<u8>)>> {
+        self.index.len.checked_sub(1).map(|last| self.expiring_at(store, last)).transpose()
+    }
+
     /// Deletes the expired fields of any key, as far as the request has room. Returns whether it had
     /// any, in which case the key must be looked up again.
     pub(crate) fn delete_expired_in_passing(apply: &mut Apply<'_>, key: &KeyState) -> Result<bool> {

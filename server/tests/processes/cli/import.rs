@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use rustix::process::{Pid, Signal, kill_process};
 use strandline_redis::encoding::slot::slot_of;
+use strandline_redis::executor::postponed::REVOKED_MS;
 
-use crate::common::client::encode;
+use crate::common::client::{Client, encode};
 use crate::common::cluster::Cluster;
 use crate::common::node::Node;
 use crate::common::process::{assert_exit, await_true, binary, strandline};
@@ -83,18 +84,21 @@ fn breaking_relay(port: u16, transactions: Arc<AtomicUsize>) -> u16 {
             let [mut from, mut to] = [&server, &client].map(|it| it.try_clone().unwrap());
             std::thread::spawn(move || std::io::copy(&mut from, &mut to));
 
-            let mut buffer = vec![0; 1 << 16];
-            while let Ok(len @ 1..) = client.read(&mut buffer) {
-                let bytes = &buffer[..len];
-                let number =
-                    bytes.ends_with(EXEC).then(|| transactions.fetch_add(1, Ordering::Relaxed));
-                if matches!(number, Some(0..4)) {
-                    client.shutdown(Shutdown::Both).unwrap();
+            let transactions = transactions.clone();
+            std::thread::spawn(move || {
+                let mut buffer = vec![0; 1 << 16];
+                while let Ok(len @ 1..) = client.read(&mut buffer) {
+                    let bytes = &buffer[..len];
+                    let number =
+                        bytes.ends_with(EXEC).then(|| transactions.fetch_add(1, Ordering::Relaxed));
+                    if matches!(number, Some(0..4)) {
+                        client.shutdown(Shutdown::Both).unwrap();
+                    }
+                    if !matches!(number, Some(0 | 2)) {
+                        server.write_all(bytes).unwrap();
+                    }
                 }
-                if !matches!(number, Some(0 | 2)) {
-                    server.write_all(bytes).unwrap();
-                }
-            }
+            });
         }
     });
     own_port
@@ -228,6 +232,12 @@ fn a_failed_import_leaves_the_real_expiry_times() {
 
 /// Returns the port of a relay to `port`. A connection gets no replies once it has sent `word`.
 fn muting_relay(port: u16, word: &'static [u8]) -> u16 {
+    watching_relay(port, word, |_| true)
+}
+
+/// Returns the port of a relay to `port`, which is passed to `notice` before `word` is sent there.
+/// If that returns true, the connection gets no more replies.
+fn watching_relay(port: u16, word: &'static [u8], notice: fn(u16) -> bool) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let own = listener.local_addr().unwrap().port();
     let relay = move |mut client: TcpStream| {
@@ -246,7 +256,7 @@ fn muting_relay(port: u16, word: &'static [u8]) -> u16 {
         let mut bytes = [0; 4096];
         while let Ok(len @ 1..) = client.read(&mut bytes) {
             let has_word = bytes[..len].windows(word.len()).any(|window| window == word);
-            is_muted.fetch_or(has_word, Ordering::SeqCst);
+            is_muted.fetch_or(has_word && notice(port), Ordering::SeqCst);
             let _ = server.write_all(&bytes[..len]);
         }
     };
@@ -269,6 +279,42 @@ fn a_killed_import_leaves_the_real_expiry_times() {
     await_true("the time is postponed", || target.ask("pexpiretime key").starts_with("76543"));
     drop(import);
     target.client().await_answer("pexpiretime key", "4102444800000");
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_import_renews_its_lease_and_the_server_restores_the_times_once_that_is_revoked() {
+    let target = Node::standalone("");
+    let file = target.dir.sibling("in.aof");
+    std::fs::write(&file, encode("set key unanswered pxat 4102444800000")).unwrap();
+    let lease = || target.ask(&format!("pexpiretime {MARKER}"));
+
+    let _import = Import::start(file.to_str().unwrap(), muting_relay(target.port, b"unanswered"));
+    await_true("the time is postponed", || target.ask("pexpiretime key").starts_with("76543"));
+    let first = lease();
+    assert!(first.starts_with("76545"), "{first}");
+    await_true("the lease is renewed", || lease() > first);
+
+    // The server does this after a minute without a renewal.
+    assert_eq!(target.ask(&format!("pexpireat {MARKER} {REVOKED_MS}")), "1");
+    target.client().await_answer("pexpiretime key", "4102444800000");
+    await_true("the lease has ended", || lease() == "-1");
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_import_that_has_lost_its_lease_fails_and_can_be_resumed() {
+    let target = Node::standalone("");
+    let file = target.dir.sibling("in.aof");
+    std::fs::write(&file, encode("set key last pxat 4102444800000")).unwrap();
+
+    let port = watching_relay(target.port, b"last", |port| {
+        Client::connect(port).unwrap().ask(&format!("pexpireat {MARKER} {REVOKED_MS}"));
+        false
+    });
+    assert_exit(Import::start(file.to_str().unwrap(), port).wait(), 3, "for too long");
+    assert_exit(Import::start(file.to_str().unwrap(), target.port).wait(), 0, "resuming");
+    assert_eq!(target.ask("pexpiretime key"), "4102444800000");
 }
 
 #[test]

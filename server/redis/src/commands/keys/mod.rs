@@ -1,6 +1,6 @@
 //! Commands for keys of any type, and for whole databases.
 
-pub(super) mod expire;
+pub(crate) mod expire;
 pub mod object;
 pub(super) mod scan;
 pub(super) mod sort;
