@@ -62,10 +62,16 @@ impl ReplicaId {
 )]
 pub struct Term(pub u64);
 
+/// Encodes an [`Index`], whose crate does not use `serde`.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Index")]
+pub(crate) struct IndexField(u64);
+
 /// Identifies a log entry by its index and the term in which it was proposed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogId {
     /// The entry's position in the log.
+    #[serde(with = "IndexField")]
     pub index: Index,
     /// The entry's term. It is 0 in a group that is not replicated.
     pub term: u64,

@@ -85,7 +85,6 @@ pub use raft::driver_interface::status::{
     Participation, PeerState, PeerStatus, Role, Status, Transfer,
 };
 pub use raft::membership::{Member, MemberRole, Membership, MembershipChange};
-pub use raft::message::codec::{decode, decode_shared, encode};
 pub use raft::message::{
     Body, Envelope, FileOffer, History, Message, SnapshotBody, TermStart, VoteKind,
 };

@@ -36,11 +36,13 @@
 //!
 //! The change counts as in progress until step 3.
 
+use serde::{Deserialize, Serialize};
+
 use crate::ids::NodeId;
 use crate::{Error, ReplicaId, Result};
 
 /// A member of a replication group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Member {
     /// The member's id.
     pub id: ReplicaId,
@@ -49,7 +51,7 @@ pub struct Member {
 }
 
 /// The role of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum MemberRole {
     /// Has a log and a state, votes, and can lead.
     Voter,
@@ -70,7 +72,7 @@ pub enum MembershipChange {
 }
 
 /// The members of a group at one index.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
     /// The members by ascending id. During a joint change these are the new members.
     pub members: Vec<Member>,

@@ -1,5 +1,7 @@
 //! The values that messages carry.
 
+use serde::{Deserialize, Serialize};
+
 use crate::group::{LogId, NodeId, Refusal};
 use crate::{MemberRole, Role, Status, Term};
 
@@ -7,7 +9,7 @@ use crate::{MemberRole, Role, Status, Term};
 pub(in crate::group) const WRONG_CLOCKS_MAX: usize = 64;
 
 /// The clock readings that one member sends to another.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockReport {
     /// The sender's steady clock.
     pub sent_us: u64,
@@ -27,7 +29,7 @@ pub struct ClockReport {
 }
 
 /// A member whose wall clock differs from the group's time by more than about a second.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WrongClock {
     /// Its node.
     pub node: NodeId,
@@ -36,7 +38,7 @@ pub struct WrongClock {
 }
 
 /// The content of a [`PeerMessage::Backlog`](super::PeerMessage::Backlog).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backlog {
     /// The bytes per second that the node can apply and compact, or `None` if it keeps up.
     pub rate: Option<u64>,
@@ -48,27 +50,20 @@ pub struct Backlog {
 pub(in crate::group) const REASON_LEN_MAX: usize = 512;
 
 /// Why a node cannot run commands, from the least to the most severe.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Impairment {
     /// Its program is too old for some command or stored value.
-    Outdated = 1,
+    Outdated,
     /// Its storage has failed under a command.
-    StorageFault = 2,
+    StorageFault,
     /// Its program has provided no code for commands.
-    NoMachine = 3,
+    NoMachine,
     /// A round has stalled, and still occupies the executor.
-    Stalled = 4,
-}
-
-impl Impairment {
-    pub(super) fn from_code(code: u8) -> Option<Self> {
-        let all = [Self::Outdated, Self::StorageFault, Self::NoMachine, Self::Stalled];
-        all.into_iter().find(|impairment| *impairment as u8 == code)
-    }
+    Stalled,
 }
 
 /// Why entries have no reply.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Failure {
     /// They were not executed and never will be. It is safe to propose them again.
     Refused(Refusal),
@@ -77,7 +72,7 @@ pub enum Failure {
 }
 
 /// The position of a forwarded proposal among those of its node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardNumber {
     /// A random number that differs each time that the follower's replica is opened.
     pub incarnation: u64,
@@ -86,7 +81,7 @@ pub struct ForwardNumber {
 }
 
 /// The nodes that have the log on disk up to some entry.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Copies {
     /// Whether the leader has it.
     pub on_leader: bool,

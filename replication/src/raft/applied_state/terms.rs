@@ -11,8 +11,7 @@
 use strandline_engine::{EntryHeader, EntryKind, Index};
 
 use crate::raft::message::TermStart;
-use crate::raft::message::fields::{Field, Reader, put_len};
-use crate::{Result, Term};
+use crate::{Error, Result, Term};
 
 /// The number of newest runs that are saved with the state. After a restart, older entries have no
 /// known term and count as trimmed. In memory all runs are kept, because every unflushed entry
@@ -97,23 +96,29 @@ impl Terms {
     /// Encodes the newest runs. The result is identical on all replicas at the same index.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let newest = &self.runs[self.runs.len().saturating_sub(RUNS_MAX)..];
-        put_len(out, newest.len());
-        for start in newest {
-            start.put(out);
-        }
+        out.extend(u32::try_from(newest.len()).expect("the runs are limited").to_le_bytes());
+        let words = newest.iter().flat_map(|start| [start.first.0, start.term.0, start.mark]);
+        out.extend(words.flat_map(u64::to_le_bytes));
     }
 
     /// Decodes the runs at the start of `bytes`. Returns them and the remaining bytes.
     pub(crate) fn decode(bytes: &[u8], has_marks: bool) -> Result<(Self, &[u8])> {
-        let mut input = Reader::new(bytes);
+        let truncated = || Error::invalid_message("the list of terms is truncated");
+        let (count, mut rest) = bytes.split_first_chunk().ok_or_else(truncated)?;
+        let mut word = || -> Result<u64> {
+            let (word, after) = rest.split_first_chunk().ok_or_else(truncated)?;
+            rest = after;
+            Ok(u64::from_le_bytes(*word))
+        };
+
         let mut runs = Vec::new();
-        for _ in 0..input.take::<u32>()? {
-            let first = input.take()?;
-            let term = input.take()?;
-            let mark = if has_marks { input.take()? } else { UNKNOWN_MARK };
+        for _ in 0..u32::from_le_bytes(*count) {
+            let first = Index(word()?);
+            let term = Term(word()?);
+            let mark = if has_marks { word()? } else { UNKNOWN_MARK };
             runs.push(TermStart { first, term, mark });
         }
-        Ok((Terms { runs }, input.rest()))
+        Ok((Terms { runs }, rest))
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Our `Message` has fields and kinds that raft-rs lacks. `Consensus` calls `encode` for each
 //! message that raft-rs emits, and `decode` for each one that it passes in. Neither function deals
-//! with the bytes on the network; `message/codec.rs` does.
+//! with the bytes on the network; `group/message/` does.
 
 use bytes::Bytes;
 use raft_rs::CAMPAIGN_TRANSFER;

@@ -1,9 +1,13 @@
 //! The reasons for which a replica or a group refuses a request.
+//!
+//! Their order is part of the peer protocol, so a new one comes last.
+
+use serde::{Deserialize, Serialize};
 
 use crate::ids::NodeId;
 
 /// Why a request was not executed. A refused request has had no effect and never will.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Refusal {
     /// An election is in progress, or no majority is running.

@@ -2,21 +2,26 @@
 //!
 //! Besides Raft's own messages, there are messages for snapshot transfers, for recovery from lost
 //! or corrupt entries, and for full disks. Any message may be lost, duplicated or reordered.
-//! `codec` has the wire format.
+//! `group::message` encodes them. The order of the variants and fields is part of the peer protocol.
 
 pub(crate) mod batching;
-pub(crate) mod codec;
 pub(crate) mod fields;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
+use self::fields::{blob, blobs};
+use crate::ids::IndexField;
 use crate::{Index, Membership, ReplicaId, Term};
 
 /// The length of the context that identifies a read batch.
 pub(crate) const READ_CONTEXT_LEN: usize = 24;
 
+/// The limit on files in a snapshot offer.
+const FILES_MAX: usize = 1 << 20;
+
 /// A message with its sender, recipient and cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
     /// The sender.
     pub from: ReplicaId,
@@ -31,8 +36,19 @@ pub struct Envelope {
     pub history: History,
 }
 
+impl Envelope {
+    /// Whether a decoded message has valid ids, and no more files than an offer may have.
+    pub(crate) fn is_well_formed(&self) -> bool {
+        let files = match &self.message.body {
+            Body::Snapshot(SnapshotBody::Offer { files, .. }) => files.len(),
+            _ => 0,
+        };
+        self.from.0 != 0 && self.to.0 != 0 && files <= FILES_MAX
+    }
+}
+
 /// The newest terms of a log, by which another replica recognizes a [conflict](crate::Conflict).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
     /// Whether the sender was elected in the last of these terms.
     pub is_leader: bool,
@@ -49,9 +65,10 @@ impl History {
 }
 
 /// The first entry of a term in a log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TermStart {
     /// Its index.
+    #[serde(with = "IndexField")]
     pub first: Index,
     /// The term.
     pub term: Term,
@@ -69,7 +86,7 @@ impl TermStart {
 }
 
 /// A message body and the sender's term.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
     /// The sender's term. In a pre-vote it is the term in which the sender would campaign.
     pub term: Term,
@@ -78,42 +95,52 @@ pub struct Message {
 }
 
 /// The content of a message.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
     /// Replicates entries from the leader (Raft's AppendEntries).
     Append {
         /// The index before the first entry.
+        #[serde(with = "IndexField")]
         previous: Index,
         /// The term of the entry at `previous`.
         previous_term: Term,
         /// The leader's commit index.
+        #[serde(with = "IndexField")]
         committed: Index,
         /// The payloads of the log records. Each has its term in its header.
+        #[serde(with = "blobs")]
         entries: Vec<Bytes>,
     },
     /// Acknowledges that the follower's log durably matches the leader's.
     Appended {
         /// The last matching index.
+        #[serde(with = "IndexField")]
         last: Index,
         /// The follower's commit index.
+        #[serde(with = "IndexField")]
         committed: Index,
     },
     /// Rejects an append because the entry at `previous` is missing or has another term.
     AppendRefused {
         /// The `previous` of the rejected append.
+        #[serde(with = "IndexField")]
         previous: Index,
         /// The index that the leader should try next.
+        #[serde(with = "IndexField")]
         hint: Index,
         /// The term of the follower's entry at `hint`.
         hint_term: Term,
         /// The follower's commit index.
+        #[serde(with = "IndexField")]
         committed: Index,
     },
     /// Asserts leadership.
     Heartbeat {
         /// The commit index, capped at the follower's match index.
+        #[serde(with = "IndexField")]
         committed: Index,
         /// Identifies a read batch that waits for a quorum, or is empty.
+        #[serde(with = "blob")]
         context: Bytes,
         /// The follower must neither vote nor campaign for this many ticks.
         lease_ticks: u32,
@@ -121,8 +148,10 @@ pub enum Body {
     /// Answers a heartbeat.
     HeartbeatAnswer {
         /// The follower's commit index.
+        #[serde(with = "IndexField")]
         committed: Index,
         /// The context of the heartbeat.
+        #[serde(with = "blob")]
         context: Bytes,
     },
     /// Requests a vote.
@@ -130,10 +159,12 @@ pub enum Body {
         /// Whether this is a pre-vote.
         kind: VoteKind,
         /// The candidate's last index.
+        #[serde(with = "IndexField")]
         last: Index,
         /// The term of the entry at `last`.
         last_term: Term,
         /// The candidate's commit index.
+        #[serde(with = "IndexField")]
         committed: Index,
         /// The term of the entry at `committed`.
         committed_term: Term,
@@ -150,6 +181,7 @@ pub enum Body {
         /// Whether the vote is granted.
         granted: bool,
         /// In a rejection, the voter's commit index.
+        #[serde(with = "IndexField")]
         committed: Index,
         /// The term of the entry at `committed`.
         committed_term: Term,
@@ -167,13 +199,16 @@ pub enum Body {
     /// batch, as the answer to a heartbeat would.
     ReadRequest {
         /// Identifies the read batch. The answer repeats it.
+        #[serde(with = "blob")]
         context: Bytes,
     },
     /// Answers a read request.
     ReadAnswer {
         /// The follower may read once it has applied this index.
+        #[serde(with = "IndexField")]
         index: Index,
         /// The context of the request.
+        #[serde(with = "blob")]
         context: Bytes,
     },
     /// Sent by a replica that may have lost data, to learn where the log of a peer ends. With a
@@ -183,6 +218,7 @@ pub enum Body {
         /// it.
         nonce: u64,
         /// The sender's last index.
+        #[serde(with = "IndexField")]
         last: Index,
     },
     /// Answers a probe. The term of the message is part of the answer.
@@ -190,6 +226,7 @@ pub enum Body {
         /// The nonce of the probe.
         nonce: u64,
         /// The sender's last index.
+        #[serde(with = "IndexField")]
         last: Index,
         /// Whether the sender is the leader, or led this term until it was removed.
         has_led: bool,
@@ -207,8 +244,10 @@ pub enum Body {
     /// ends, the recipient checks that its own entries are the same ones.
     RepairRequest {
         /// The first requested index.
+        #[serde(with = "IndexField")]
         first: Index,
         /// The index after the last requested one.
+        #[serde(with = "IndexField")]
         end: Index,
         /// The term of the entry before `first`, or 0 if it is unknown.
         before_term: Term,
@@ -223,8 +262,10 @@ pub enum Body {
         /// The `end_term` of the request. The requester's log may have changed since.
         end_term: Term,
         /// The index of the first entry.
+        #[serde(with = "IndexField")]
         first: Index,
         /// Payloads as in an append. Empty if the sender cannot help.
+        #[serde(with = "blobs")]
         entries: Vec<Bytes>,
         /// Whether the sender is the leader.
         is_leader: bool,
@@ -243,7 +284,7 @@ impl From<SnapshotBody> for Body {
 }
 
 /// The phase of an election.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum VoteKind {
     /// Tests whether the election could be won. No replica changes its term.
     Pre,
@@ -252,13 +293,14 @@ pub enum VoteKind {
 }
 
 /// The messages of a snapshot transfer.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotBody {
     /// The leader offers a snapshot.
     Offer {
         /// Identifies the snapshot in later messages.
         id: u64,
         /// The last entry that the snapshot covers.
+        #[serde(with = "IndexField")]
         index: Index,
         /// The term of that entry.
         term: Term,
@@ -287,6 +329,7 @@ pub enum SnapshotBody {
         /// The byte offset in the file.
         offset: u64,
         /// The data.
+        #[serde(with = "blob")]
         bytes: Bytes,
     },
     /// The follower ends the transfer.
@@ -299,6 +342,7 @@ pub enum SnapshotBody {
     /// The follower requests a snapshot because its state is corrupt.
     Wanted {
         /// The snapshot must cover at least this index.
+        #[serde(with = "IndexField")]
         index: Index,
     },
     /// The leader no longer has the snapshot.
@@ -309,7 +353,7 @@ pub enum SnapshotBody {
 }
 
 /// A file in a snapshot offer.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileOffer {
     /// The file's name in the checkpoint.
     pub name: String,

@@ -34,9 +34,10 @@ use std::sync::Arc;
 use strandline_disk::simulated::Random;
 use strandline_disk::{Disk, SimulatedDisk};
 use strandline_engine::Index;
+use strandline_replication::group::{GroupId, PeerMessage};
 use strandline_replication::{
     ApplyTask, Body, DiskTask, Envelope, Error, Event, Options, Outcome, Output, RaftReplica,
-    Refusal, ReplicaId, Role, decode, encode,
+    Refusal, ReplicaId, Role,
 };
 
 pub use recorder::{
@@ -325,9 +326,11 @@ impl Cluster {
         }
         for envelope in output.messages {
             assert_eq!(envelope.from.0, id);
-            let mut bytes = Vec::new();
-            encode(&envelope, &mut bytes);
-            self.queue.push_back(decode(&bytes).unwrap());
+            let bytes = PeerMessage::Raft(envelope).encode(GroupId::FIRST);
+            let Ok((_, PeerMessage::Raft(decoded))) = PeerMessage::decode(bytes) else {
+                panic!("a message cannot be decoded")
+            };
+            self.queue.push_back(decoded);
         }
         for outcome in output.outcomes {
             self.outcome(id, outcome);
