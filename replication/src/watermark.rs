@@ -35,35 +35,46 @@ pub fn path_of(watched: &Path) -> PathBuf {
 impl<const N: usize> Watermark<N> {
     /// Opens or creates the watermark of the file `watched`.
     pub fn open(disk: &dyn Disk, watched: &Path) -> Self {
-        let path = path_of(watched);
-        let file = match disk.open(&path, OpenMode::Write) {
-            Err(error) if error.is_not_found() => disk.open(&path, OpenMode::Create),
-            opened => opened,
-        };
-        Self { file: file.ok() }
+        Self { file: open_or_create(disk, &path_of(watched)) }
     }
 
     /// Returns `None` if the file is empty, torn, corrupt or unreadable.
     pub fn read(&self) -> Option<[u64; N]> {
-        let mut bytes = encode([0; N]);
-        let len = self.file.as_ref()?.read_at(&mut bytes, 0).ok()?;
-        let words = bytes[8..].as_chunks::<8>().0;
-        let numbers = std::array::from_fn(|at| u64::from_le_bytes(words[at]));
-
-        // Encoding the numbers again checks the magic bytes, the version and the checksum at once.
-        (encode(numbers) == bytes[..len]).then_some(numbers)
+        read(&**self.file.as_ref()?, MAGIC).ok()?
     }
 
     /// Overwrites the watermark. After an error it stays behind, which is safe.
     pub fn write(&self, numbers: [u64; N]) {
         if let Some(file) = &self.file {
-            let _ = file.write_at(&encode(numbers), 0);
+            let _ = file.write_at(&encode(MAGIC, numbers), 0);
         }
     }
 }
 
-fn encode<const N: usize>(numbers: [u64; N]) -> Vec<u8> {
-    let mut bytes = [MAGIC, VERSION.to_le_bytes()].concat();
+pub(crate) fn open_or_create(disk: &dyn Disk, path: &Path) -> Option<Arc<dyn File>> {
+    match disk.open(path, OpenMode::Write) {
+        Err(error) if error.is_not_found() => disk.open(path, OpenMode::Create).ok(),
+        opened => opened.ok(),
+    }
+}
+
+/// Returns `None` if the file is empty, torn or corrupt.
+pub(crate) fn read<const N: usize>(
+    file: &dyn File,
+    magic: [u8; 4],
+) -> strandline_disk::Result<Option<[u64; N]>> {
+    let mut bytes = encode(magic, [0; N]);
+    let len = file.read_at(&mut bytes, 0)?;
+    let words = bytes[8..].as_chunks::<8>().0;
+    let numbers = std::array::from_fn(|at| u64::from_le_bytes(words[at]));
+
+    // Encoding the numbers again checks the magic bytes, the version and the checksum at once.
+    Ok((encode(magic, numbers) == bytes[..len]).then_some(numbers))
+}
+
+/// A replica's commit point has this layout too, with other `magic` bytes.
+pub(crate) fn encode<const N: usize>(magic: [u8; 4], numbers: [u64; N]) -> Vec<u8> {
+    let mut bytes = [magic, VERSION.to_le_bytes()].concat();
     bytes.extend(numbers.into_iter().flat_map(u64::to_le_bytes));
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     bytes
@@ -77,7 +88,7 @@ mod tests {
 
     #[test]
     fn an_empty_or_damaged_watermark_proves_nothing() {
-        crate::golden::assert_matches(VERSION, "watermark.txt", &[encode([300, 4])]);
+        crate::golden::assert_matches(VERSION, "watermark.txt", &[encode(MAGIC, [300, 4])]);
 
         let disk = SimulatedDisk::new(1);
         let watched = Path::new("/node/hard-state");

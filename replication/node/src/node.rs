@@ -272,7 +272,7 @@ impl Node {
     ///
     /// [`Error::Map`] if the node stops, or if too many callers wait.
     pub async fn await_users(&self) -> Result<()> {
-        self.inner.network.control.await_users().await?;
+        self.inner.network.control.ask(|token| ControlInput::AwaitUsers { token }).await?;
         Ok(())
     }
 
@@ -305,7 +305,8 @@ impl Node {
     /// As for [`change_map`](Self::change_map), after at most 20 s. It is refused while a node is
     /// silent or has an older program than another.
     pub async fn raise_cluster_version(&self) -> Result<ClusterVersion> {
-        let version = self.inner.network.control.raise_version().await?.formats.required;
+        let raised = self.inner.network.control.ask(|token| ControlInput::RaiseVersion { token });
+        let version = raised.await?.formats.required;
 
         let mut maps = self.watch_map();
         let is_active =
@@ -336,11 +337,6 @@ impl Node {
     /// the secret differs, each with a description of the difference.
     pub fn mismatches(&self) -> BTreeMap<NodeId, String> {
         self.inner.network.peers.mismatches()
-    }
-
-    /// The number of valid UDP datagrams that have arrived from peers since the start.
-    pub fn datagrams_received(&self) -> u64 {
-        self.inner.network.peers.datagram_stats().received
     }
 
     /// Why this node cannot save its cluster map at present, if that is so. It then takes no part
@@ -527,7 +523,7 @@ impl Node {
         service: u8,
         body: Vec<u8>,
     ) -> std::result::Result<Vec<u8>, RequestError> {
-        self.inner.network.services.request(peer, service, body).await
+        self.inner.network.services.request(None, peer, service, body).await
     }
 
     /// Like [`request`](Node::request), but the request arrives after everything that this node's
@@ -544,7 +540,7 @@ impl Node {
         service: u8,
         body: Vec<u8>,
     ) -> std::result::Result<Vec<u8>, RequestError> {
-        self.inner.network.services.request_behind(group, peer, service, body).await
+        self.inner.network.services.request(Some(group), peer, service, body).await
     }
 
     /// Like [`request`](Node::request), without a response and without waiting. Notifications

@@ -3,14 +3,13 @@
 //! ```text
 //! HOST:PORT[@PEERPORT],...              the setting `join` of a server
 //! HOST:PEERPORT,...                     the same for an embedded node
-//! 1=HOST:PORT@PEERPORT[+witness],...    a `NodeList`, with the ids that the cluster has assigned
+//! 1=HOST:PEERPORT[+witness],...         a `NodeList`, with the ids that the cluster has assigned
 //! ```
 //!
 //! A host is a name, an IPv4 address, or an IPv6 address in brackets. Names are resolved for each
 //! connection, so a node can move. The [`ClusterMap`] says which nodes belong to the cluster.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
 use crate::cluster::ClusterMap;
@@ -93,7 +92,7 @@ pub struct NodeInfo {
 /// ```
 /// use strandline_replication::group::{NodeId, NodeList};
 ///
-/// let nodes = NodeList::parse(2, "1=a.example:6379@7379,2=[::1]:6379@7379,3=c.example:6379@7379+witness")?;
+/// let nodes = NodeList::parse_peers(2, "1=a.example:7379,2=[::1]:7379,3=c.example:7379+witness")?;
 /// assert_eq!(nodes.own().peer_address, "[::1]:7379");
 /// assert!(nodes.get(NodeId(3)).is_some_and(|node| node.is_witness));
 /// assert_eq!(nodes.others().count(), 2);
@@ -111,17 +110,6 @@ pub struct NodeList {
     pub id_last: u64,
     /// Sorted by id, without duplicates. It always contains `own`.
     list: Vec<NodeInfo>,
-}
-
-impl fmt::Display for NodeInfo {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (_, peer_port) = self.peer_address.rsplit_once(':').unwrap_or_default();
-        let role = if self.is_witness { "+witness" } else { "" };
-        if self.address.is_empty() {
-            return write!(out, "{}={}{role}", self.id, self.peer_address);
-        }
-        write!(out, "{}={}@{peer_port}{role}", self.id, self.address)
-    }
 }
 
 /// Why a list of nodes is invalid.
@@ -153,22 +141,19 @@ pub enum Error {
 }
 
 impl NodeList {
-    /// Parses a list of servers, each written as `ID=HOST:PORT@PEERPORT`. `own` is this node's id.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`] says what is wrong and how to correct it.
-    pub fn parse(own: u64, text: &str) -> Result<NodeList, Error> {
-        Self::new(own, parse_list(text, NodeInfo::parse)?)
-    }
-
     /// Parses a list of nodes that serve no clients, each written as `ID=HOST:PORT`.
     ///
     /// # Errors
     ///
     /// [`Error`] says what is wrong and how to correct it.
     pub fn parse_peers(own: u64, text: &str) -> Result<NodeList, Error> {
-        Self::new(own, parse_list(text, NodeInfo::parse_peer)?)
+        let mut list =
+            split_list(text)?.map(NodeInfo::parse_peer).collect::<Result<Vec<_>, _>>()?;
+        list.sort_by_key(|node| node.id);
+        if let Some(pair) = list.windows(2).find(|pair| pair[0].id == pair[1].id) {
+            return Err(Error::SameId(pair[0].id));
+        }
+        Self::new(own, list)
     }
 
     /// Returns the list of a node that knows no other yet.
@@ -178,12 +163,12 @@ impl NodeList {
 
     /// Returns the list of `nodes`, which are sorted by id, as the first of them knows it.
     pub(super) fn of(cluster: ClusterId, nodes: Vec<NodeInfo>) -> Result<NodeList, Error> {
-        check_distinct(nodes.iter().flat_map(|node| [&node.address, &node.peer_address]))?;
         let first = nodes.first().map_or(1, |node| node.id.0);
         Ok(NodeList { cluster, ..Self::new(first, nodes)? })
     }
 
     fn new(own: u64, list: Vec<NodeInfo>) -> Result<NodeList, Error> {
+        check_distinct(list.iter().flat_map(|node| [&node.address, &node.peer_address]))?;
         let own = NodeId(own);
         if !list.iter().any(|node| node.id == own) {
             return Err(Error::OwnMissing(own));
@@ -250,16 +235,6 @@ impl NodeList {
 }
 
 impl NodeInfo {
-    /// Parses `ID=HOST:PORT@PEERPORT`, optionally followed by `+witness`.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`] says what is wrong and how to correct it.
-    pub fn parse(text: &str) -> Result<NodeInfo, Error> {
-        let syntax = "ID=HOST:PORT@PEERPORT";
-        parse_node(text, true).map_err(|reason| Error::Node { text: text.into(), reason, syntax })
-    }
-
     /// Parses `ID=HOST:PORT`, optionally followed by `+witness`, for a node that serves no clients.
     ///
     /// # Errors
@@ -267,7 +242,7 @@ impl NodeInfo {
     /// [`Error`] says what is wrong and how to correct it.
     pub fn parse_peer(text: &str) -> Result<NodeInfo, Error> {
         let syntax = "ID=HOST:PORT";
-        parse_node(text, false).map_err(|reason| Error::Node { text: text.into(), reason, syntax })
+        parse_node(text).map_err(|reason| Error::Node { text: text.into(), reason, syntax })
     }
 
     /// Whether the node has a loopback address. See [`NodeList::is_loopback`].
@@ -277,21 +252,6 @@ impl NodeInfo {
         host.eq_ignore_ascii_case("localhost")
             || host.parse::<IpAddr>().is_ok_and(|address| address.to_canonical().is_loopback())
     }
-}
-
-/// Parses a list and sorts it by id.
-fn parse_list(
-    text: &str,
-    parse: fn(&str) -> Result<NodeInfo, Error>,
-) -> Result<Vec<NodeInfo>, Error> {
-    let mut list = split_list(text)?.map(parse).collect::<Result<Vec<NodeInfo>, Error>>()?;
-    list.sort_by_key(|node| node.id);
-    if let Some(pair) = list.windows(2).find(|pair| pair[0].id == pair[1].id) {
-        return Err(Error::SameId(pair[0].id));
-    }
-
-    check_distinct(list.iter().flat_map(|node| [&node.address, &node.peer_address]))?;
-    Ok(list)
 }
 
 fn split_list(text: &str) -> Result<impl Iterator<Item = &str>, Error> {
@@ -316,7 +276,7 @@ pub(super) fn check_address(text: &str) -> Result<(), Error> {
 }
 
 /// Parses one node with its id, or describes the problem.
-fn parse_node(text: &str, has_clients: bool) -> Result<NodeInfo, &'static str> {
+fn parse_node(text: &str) -> Result<NodeInfo, &'static str> {
     let (id, place) = text.split_once('=').ok_or("there is no '='")?;
     let id = match id.trim().parse() {
         Ok(0) => return Err("the id is 0, and ids begin at 1"),
@@ -330,11 +290,7 @@ fn parse_node(text: &str, has_clients: bool) -> Result<NodeInfo, &'static str> {
         Some(_) => return Err("the suffix after '+' is not \"witness\""),
     };
 
-    if has_clients && !place.contains('@') {
-        return Err("there is no '@' with the peer port");
-    }
-    let parse = if has_clients { parse_server } else { parse_peer };
-    let Listed { address, peer_address } = parse(place)?;
+    let Listed { address, peer_address } = parse_peer(place)?;
     Ok(NodeInfo { id, address, peer_address, is_witness })
 }
 
@@ -416,16 +372,15 @@ mod tests {
     use super::*;
 
     fn reason(own: u64, text: &str) -> String {
-        NodeList::parse(own, text).unwrap_err().to_string()
+        NodeList::parse_peers(own, text).unwrap_err().to_string()
     }
 
     #[test]
     fn a_list_is_parsed_in_any_order() {
-        let text = "3=c:1@2+witness, 1=10.0.0.1:6379@7379,2=[fe80::1]:6379@7379";
-        let nodes = NodeList::parse(1, text).unwrap();
+        let text = "3=c:2+witness, 1=10.0.0.1:7379,2=[fe80::1]:7379";
+        let nodes = NodeList::parse_peers(1, text).unwrap();
         assert_eq!(nodes.all().map(|node| node.id.0).collect::<Vec<_>>(), [1, 2, 3]);
         assert_eq!(nodes.others().map(|node| node.id.0).collect::<Vec<_>>(), [2, 3]);
-        assert_eq!(nodes.own().address, "10.0.0.1:6379");
         assert_eq!(nodes.get(NodeId(2)).unwrap().peer_address, "[fe80::1]:7379");
         assert!(nodes.get(NodeId(3)).unwrap().is_witness);
         assert!(!nodes.own().is_witness);
@@ -441,55 +396,63 @@ mod tests {
     }
 
     #[test]
+    fn both_ports_of_a_server_are_checked() {
+        for (text, expected) in
+            [("a:0@2", "a port is 0"), ("a:1@65536", "1 to 65535"), ("a:1@1", "a:1 is named twice")]
+        {
+            let error = Listed::parse_servers(text).unwrap_err().to_string();
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+    }
+
+    #[test]
     fn errors_describe_the_problem() {
         for (text, expected) in [
             ("", "no '='"),
-            ("1=a:1@2,", "no '='"),
-            ("0=a:1@2", "ids begin at 1"),
-            ("4294967296=a:1@2", "higher than 4294967295"),
-            ("x=a:1@2", "id is not a number"),
-            ("-1=a:1@2", "id is not a number"),
-            ("1=a:1", "no '@'"),
-            ("1=a@2", "no port after the host"),
-            ("1=a:0@2", "a port is 0"),
-            ("1=a:1@65536", "from 1 to 65535"),
-            ("1=a:1@2+wit", "not \"witness\""),
-            ("1=:1@2", "host is missing"),
-            ("1=::1:1@2", "not in brackets"),
-            ("1=[::1:1@2", "not closed"),
-            ("1=[::g]:1@2", "no IPv6 address"),
-            ("1=0.0.0.0:1@2", "every address"),
-            ("1=[::]:1@2", "every address"),
-            ("1=a b:1@2", "neither a name nor an address"),
-            ("1=a:1@2,1=b:1@2", "two nodes have the id 1"),
-            ("1=a:1@2,2=a:1@3", "a:1 is named twice"),
-            ("1=a:1@1", "a:1 is named twice"),
-            ("2=a:1@2", "node 1 is not in the list"),
+            ("1=a:2,", "no '='"),
+            ("0=a:2", "ids begin at 1"),
+            ("4294967296=a:2", "higher than 4294967295"),
+            ("x=a:2", "id is not a number"),
+            ("-1=a:2", "id is not a number"),
+            ("1=a", "no port after the host"),
+            ("1=a:0", "a port is 0"),
+            ("1=a:65536", "from 1 to 65535"),
+            ("1=a:2+wit", "not \"witness\""),
+            ("1=:2", "host is missing"),
+            ("1=::1:2", "not in brackets"),
+            ("1=[::1:2", "not closed"),
+            ("1=[::g]:2", "no IPv6 address"),
+            ("1=0.0.0.0:2", "every address"),
+            ("1=[::]:2", "every address"),
+            ("1=a b:2", "neither a name nor an address"),
+            ("1=a:2,1=b:2", "two nodes have the id 1"),
+            ("1=a:1,2=a:1", "a:1 is named twice"),
+            ("2=a:2", "node 1 is not in the list"),
         ] {
             let found = reason(1, text);
             assert!(found.contains(expected), "{text}: {found}");
         }
-        let many: Vec<String> = (1..=513).map(|id| format!("{id}=h{id}:1@2")).collect();
+        let many: Vec<String> = (1..=513).map(|id| format!("{id}=h{id}:2")).collect();
         assert!(reason(1, &many.join(",")).contains("513 nodes are listed"));
-        NodeList::parse(1, &many[..512].join(",")).unwrap();
+        NodeList::parse_peers(1, &many[..512].join(",")).unwrap();
     }
 
     /// A list with a huge name used to be committed, and then no node could decode it.
     #[test]
     fn host_names_are_limited_in_length() {
-        let of_len = |len| format!("1={}:1@2", "a".repeat(len));
-        assert!(NodeList::parse(1, &of_len(253)).is_ok());
+        let of_len = |len| format!("1={}:2", "a".repeat(len));
+        assert!(NodeList::parse_peers(1, &of_len(253)).is_ok());
         assert!(reason(1, &of_len(254)).contains("253 bytes"));
     }
 
     #[test]
     fn the_map_replaces_the_list() {
-        let nodes = NodeList::parse(3, "1=a:1@2,2=b:1@2,3=c:1@2+witness").unwrap();
+        let nodes = NodeList::parse_peers(3, "1=a:2,2=b:2,3=c:2+witness").unwrap();
         let add = |map: &ClusterMap, node: &str| {
-            let change = crate::cluster::MapChange::add_node(&NodeInfo::parse(node).unwrap());
+            let change = crate::cluster::MapChange::add_node(&NodeInfo::parse_peer(node).unwrap());
             map.apply(&change).unwrap().unwrap()
         };
-        let mut map = add(&ClusterMap::founding(&nodes), "4=d:1@2");
+        let mut map = add(&ClusterMap::founding(&nodes), "4=d:2");
         let with = nodes.after(&map);
         assert_eq!(with.get(NodeId(4)).unwrap().peer_address, "d:2");
         assert!(!nodes.may_connect(NodeId(3)) && nodes.may_connect(NodeId(4)));
@@ -503,17 +466,17 @@ mod tests {
         let without = with.after(&map);
         assert!(without.get(NodeId(2)).is_none() && !without.may_connect(NodeId(2)));
         assert!(without.may_connect(NodeId(5)), "it may be in a newer map");
-        assert_eq!(without.own().address, "c:1", "a node that was removed still knows itself");
+        assert_eq!(without.own().peer_address, "c:2", "a node that was removed still knows itself");
     }
 
     #[test]
     fn a_list_is_loopback_only_if_all_nodes_are() {
         for (text, expected) in [
-            ("1=127.0.0.1:1@2,2=[::1]:3@4,3=localhost:5@6", true),
-            ("1=127.0.0.1:1@2,2=10.0.0.1:1@2", false),
-            ("1=localhost.example:1@2", false),
+            ("1=127.0.0.1:2,2=[::1]:4,3=localhost:6", true),
+            ("1=127.0.0.1:2,2=10.0.0.1:2", false),
+            ("1=localhost.example:2", false),
         ] {
-            assert_eq!(NodeList::parse(1, text).unwrap().is_loopback(), expected, "{text}");
+            assert_eq!(NodeList::parse_peers(1, text).unwrap().is_loopback(), expected, "{text}");
         }
     }
 }

@@ -87,7 +87,7 @@ pub(super) async fn watch_node(monitor: Arc<Monitor>) {
         let mut failures = task::spawn_blocking(measure).await.unwrap_or_default();
 
         if let Some(node) = monitor.core.node() {
-            let before = std::mem::replace(&mut datagrams, node.datagrams_received());
+            let before = std::mem::replace(&mut datagrams, node.datagram_stats().received);
             // A fenced node has closed its links, and its round trips are only the last ones.
             let is_silent =
                 datagrams == before && !node.round_trips().is_empty() && node.fenced().is_none();

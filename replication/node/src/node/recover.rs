@@ -12,7 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use strandline_replication::cluster::{ClusterMap, NodeReport, RecoveryPlan, Survivor};
+use strandline_replication::cluster::{
+    ClusterMap, ControlInput, NodeReport, RecoveryPlan, Survivor,
+};
 use strandline_replication::group::{NodeId, Refusal};
 
 use super::{Inner, Node};
@@ -114,7 +116,8 @@ impl Node {
         if plan.forces_map {
             let forced = plan.forced_map(&map, clock::now_ms());
             let forced = forced.map_err(|error| Error::Map(error.into()))?;
-            self.inner.network.control.force(forced).await?;
+            let map = Box::new(forced);
+            self.inner.network.control.ask(|token| ControlInput::Force { token, map }).await?;
         } else {
             for change in plan.changes() {
                 self.change_map(change).await?;

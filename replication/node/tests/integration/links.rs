@@ -58,8 +58,8 @@ fn places<const N: usize>() -> [Place; N] {
 /// Returns a list of the nodes 1, 2, ... with these peer ports.
 fn nodes(own: u64, ports: &[u16]) -> NodeList {
     let list: Vec<String> =
-        (1..).zip(ports).map(|(id, port)| format!("{id}=127.0.0.1:{id}@{port}")).collect();
-    NodeList::parse(own, &list.join(",")).unwrap()
+        (1..).zip(ports).map(|(id, port)| format!("{id}=127.0.0.1:{port}")).collect();
+    NodeList::parse_peers(own, &list.join(",")).unwrap()
 }
 
 fn with_secret(secret: &str) -> Security {
@@ -362,7 +362,7 @@ fn unknown_callers_do_not_keep_nodes_out() {
 #[test]
 fn without_a_secret_there_are_no_links_beyond_this_machine() {
     let [Place(_, listener)] = places();
-    let nodes = NodeList::parse(1, "1=127.0.0.1:1@2,2=192.0.2.1:1@2").unwrap();
+    let nodes = NodeList::parse_peers(1, "1=127.0.0.1:2,2=192.0.2.1:2").unwrap();
     let refused = Place(nodes, listener).start_with(Security::default(), |_| ()).err().unwrap();
     assert!(refused.to_string().contains("cluster secret"), "{refused}");
 }

@@ -44,6 +44,7 @@ use crate::ids::NodeId;
 use crate::raft::applied_state::terms::{Terms, UNKNOWN_MARK};
 use crate::raft::core::Core;
 use crate::raft::message::{Body, Envelope, History, TermStart};
+use crate::watermark::{self, open_or_create};
 use crate::{Result, Term};
 
 /// The *seed*, which is the survivor from which a group is rebuilt, skips this many terms. Clients
@@ -55,9 +56,7 @@ pub const SEED_TERM_GAP: u64 = 1_000_000;
 /// term and mark of an entry (8 bytes each), and a CRC-32 of those bytes.
 pub const COMMIT_POINT_FILE: &str = "commit-point";
 const MAGIC: [u8; 4] = *b"SLCP";
-const VERSION: u32 = 1;
 const LEN: usize = 36;
-const CHECKSUM_AT: usize = LEN - 4;
 
 /// The evidence that a group has two histories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,29 +134,14 @@ impl CommitPoint {
         Conflict { group, index, own: (node, self.term), other, committed: index }
     }
 
-    fn encode(self) -> [u8; LEN] {
-        let mut bytes = [0; LEN];
-        bytes[0..4].copy_from_slice(&MAGIC);
-        bytes[4..8].copy_from_slice(&VERSION.to_le_bytes());
-        bytes[8..16].copy_from_slice(&self.index.to_le_bytes());
-        bytes[16..24].copy_from_slice(&self.term.0.to_le_bytes());
-        bytes[24..32].copy_from_slice(&self.mark.to_le_bytes());
-
-        let checksum = crc32fast::hash(&bytes[..CHECKSUM_AT]);
-        bytes[CHECKSUM_AT..].copy_from_slice(&checksum.to_le_bytes());
-        bytes
+    fn encode(self) -> Vec<u8> {
+        watermark::encode(MAGIC, [self.index, self.term.0, self.mark])
     }
 
     /// Returns `None` if the file is empty, torn or corrupt.
     fn read(file: &dyn File) -> Result<Option<Self>> {
-        let mut bytes = [0; LEN];
-        file.read_at(&mut bytes, 0)?;
-
-        let word = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| bytes[at + byte]));
-        let point = Self { index: word(8), term: Term(word(16)), mark: word(24) };
-
-        // Encoding the point again checks the magic bytes, the version and the checksum at once.
-        Ok((point.encode() == bytes).then_some(point))
+        let numbers = watermark::read(file, MAGIC)?;
+        Ok(numbers.map(|[index, term, mark]| Self { index, term: Term(term), mark }))
     }
 }
 
@@ -336,13 +320,6 @@ impl HistoryGuard {
     }
 }
 
-fn open_or_create(disk: &dyn Disk, path: &Path) -> Option<Arc<dyn File>> {
-    match disk.open(path, OpenMode::Write) {
-        Err(error) if error.is_not_found() => disk.open(path, OpenMode::Create).ok(),
-        opened => opened.ok(),
-    }
-}
-
 /// The last entry up to `limit` that Raft knows to be committed, if its term is certain.
 fn committed_up_to(core: &Core, limit: Index) -> Option<CommitPoint> {
     let committed = if core.log().has_holes() {
@@ -458,7 +435,7 @@ mod tests {
     #[test]
     fn a_synced_commit_point_survives_a_power_cut_and_a_damaged_one_is_ignored() {
         let point = CommitPoint { index: 300, term: Term(4), mark: 0x0123_4567_89ab_cdef };
-        crate::golden::assert_matches(VERSION, "commit-point.txt", &[point.encode().to_vec()]);
+        crate::golden::assert_matches(1, "commit-point.txt", &[point.encode()]);
 
         let disk = SimulatedDisk::new(1);
         disk.set_survival(strandline_disk::simulated::Survival::NOTHING);

@@ -74,12 +74,12 @@ type ChangeResult = std::result::Result<Arc<ClusterMap>, ChangeError>;
 #[derive(Debug)]
 pub(super) enum Request {
     Step(ControlInput),
-    Change(MapChange, oneshot::Sender<ChangeResult>),
-    Force(Box<ClusterMap>, oneshot::Sender<ChangeResult>),
-    RaiseVersion(oneshot::Sender<ChangeResult>),
-    AwaitUsers(oneshot::Sender<ChangeResult>),
+    /// An input with a token, and the caller that waits for its result.
+    Ask(ControlInput, u64, oneshot::Sender<ChangeResult>),
     Locate(Sighting),
-    Fence { is_permanent: bool },
+    Fence {
+        is_permanent: bool,
+    },
     Stop,
 }
 
@@ -92,12 +92,11 @@ impl Request {
                 REQUEST_COST + bytes.len()
             }
             Request::Step(ControlInput::Learned(map)) => LAYOUT_LEN_MAX + map.users.len(),
-            Request::Step(ControlInput::Suggest(_))
-            | Request::Change(..)
-            | Request::RaiseVersion(_)
-            | Request::AwaitUsers(_)
-            | Request::Locate(_) => REQUEST_COST,
-            Request::Step(_) | Request::Force(..) | Request::Fence { .. } | Request::Stop => 0,
+            Request::Ask(ControlInput::Force { .. }, ..) => 0,
+            Request::Step(ControlInput::Suggest(_)) | Request::Ask(..) | Request::Locate(_) => {
+                REQUEST_COST
+            }
+            Request::Step(_) | Request::Fence { .. } | Request::Stop => 0,
         }
     }
 }
@@ -107,6 +106,7 @@ impl Request {
 pub(crate) struct Control {
     requests: Sender<Request>,
     inbox_bytes: AtomicUsize,
+    last_token: AtomicU64,
     /// Until when this node may trust the users in its map. See [`Controller::lease_end_us`].
     lease_end_us: AtomicU64,
     is_authenticated: bool,
@@ -134,6 +134,7 @@ impl Control {
         let control = Arc::new(Control {
             requests,
             inbox_bytes: AtomicUsize::new(0),
+            last_token: AtomicU64::new(0),
             lease_end_us: AtomicU64::new(0),
             is_authenticated,
             directory: controller.directory(),
@@ -170,7 +171,6 @@ impl Control {
             peers: peers.clone(),
             mailboxes: mailboxes.clone(),
             responders: BTreeMap::new(),
-            last_token: 0,
             logged_at: None,
         };
         // The first step publishes the liveness, which the node must have once it is open.
@@ -241,36 +241,20 @@ impl Control {
                 node.id
             ))));
         }
+        self.ask(|token| ControlInput::Change { token, change }).await
+    }
+
+    /// Passes the controller an input with a new token, and waits for the result that has the token.
+    pub(crate) async fn ask(&self, input: impl FnOnce(u64) -> ControlInput) -> ChangeResult {
+        let token = self.last_token.fetch_add(1, Ordering::Relaxed) + 1;
         let (responder, result) = oneshot::channel();
-        self.send(Request::Change(change, responder))?;
+        self.send(Request::Ask(input(token), token, responder))?;
         // The thread has stopped, possibly after proposing the change.
-        result.await.unwrap_or(Err(ChangeError::Unknown))
-    }
-
-    /// See [`ControlInput::RaiseVersion`].
-    pub(crate) async fn raise_version(&self) -> ChangeResult {
-        let (responder, result) = oneshot::channel();
-        self.send(Request::RaiseVersion(responder))?;
-        result.await.unwrap_or(Err(ChangeError::Unknown))
-    }
-
-    /// See [`ControlInput::AwaitUsers`].
-    pub(crate) async fn await_users(&self) -> ChangeResult {
-        let (responder, result) = oneshot::channel();
-        self.send(Request::AwaitUsers(responder))?;
         result.await.unwrap_or(Err(ChangeError::Unknown))
     }
 
     pub(crate) fn lease_end_us(&self) -> u64 {
         self.lease_end_us.load(Ordering::Acquire)
-    }
-
-    /// Replaces the map by an edited copy without asking the acceptors, and returns it as it was
-    /// stored. See [`ControlInput::Force`] for the conditions.
-    pub(crate) async fn force(&self, map: ClusterMap) -> ChangeResult {
-        let (responder, result) = oneshot::channel();
-        self.send(Request::Force(Box::new(map), responder))?;
-        result.await.unwrap_or(Err(ChangeError::Unknown))
     }
 
     pub(crate) fn directory(&self) -> DirectoryId {
@@ -338,7 +322,6 @@ struct ControlDriver {
     peers: Peers,
     mailboxes: Arc<Mailboxes>,
     responders: BTreeMap<u64, oneshot::Sender<ChangeResult>>,
-    last_token: u64,
     logged_at: Option<Instant>,
 }
 
@@ -366,21 +349,9 @@ impl ControlDriver {
 
                 match request {
                     Request::Step(input) => self.step(input),
-                    Request::Change(change, responder) => {
-                        let token = self.register(responder);
-                        self.step(ControlInput::Change { token, change });
-                    }
-                    Request::Force(map, responder) => {
-                        let token = self.register(responder);
-                        self.step(ControlInput::Force { token, map });
-                    }
-                    Request::RaiseVersion(responder) => {
-                        let token = self.register(responder);
-                        self.step(ControlInput::RaiseVersion { token });
-                    }
-                    Request::AwaitUsers(responder) => {
-                        let token = self.register(responder);
-                        self.step(ControlInput::AwaitUsers { token });
+                    Request::Ask(input, token, responder) => {
+                        self.responders.insert(token, responder);
+                        self.step(input);
                     }
                     Request::Locate(sighting) => {
                         self.locations.record(sighting);
@@ -457,12 +428,6 @@ impl ControlDriver {
         if let Err(error) = saved {
             tracing::error!(%error, "cannot mark the directory as fenced; do not use it again");
         }
-    }
-
-    fn register(&mut self, responder: oneshot::Sender<ChangeResult>) -> u64 {
-        self.last_token += 1;
-        self.responders.insert(self.last_token, responder);
-        self.last_token
     }
 
     fn step(&mut self, input: ControlInput) {

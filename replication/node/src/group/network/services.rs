@@ -229,8 +229,7 @@ struct Endpoint {
 
 impl Endpoint {
     /// Sends a request or response to a peer, or passes it directly to this node.
-    fn send(&self, to: NodeId, kind: FrameKind, body: Vec<u8>, number: u64, code: u8) -> bool {
-        let frame = Frame::new(kind, encode(body, number, code));
+    fn send(&self, to: NodeId, frame: Frame) -> bool {
         if to == self.own { self.exchange.receive(to, frame) } else { self.peers.send(to, frame) }
     }
 
@@ -239,18 +238,19 @@ impl Endpoint {
     /// fits into `SERVING_BYTES_MAX`. Dropping it would make the caller wait for the whole
     /// [`REQUEST_TIMEOUT`].
     fn respond(self: Arc<Self>, to: NodeId, body: Vec<u8>, number: u64, status: u8) {
+        let frame = Frame::new(FrameKind::Response, encode(body, number, status));
         if to == self.own || self.peers.is_connected(to) || canary!("node/early-response-dropped") {
-            self.send(to, FrameKind::Response, body, number, status);
+            self.send(to, frame);
             return;
         }
 
-        let Some(permit) = self.exchange.reserve(&body) else { return };
+        let Some(permit) = self.exchange.reserve(&frame.body) else { return };
         task::spawn(async move {
             let began = Instant::now();
             while !self.peers.is_connected(to) && began.elapsed() < LINK_WAIT_MAX {
                 tokio::time::sleep(LINK_POLL_INTERVAL).await;
             }
-            self.send(to, FrameKind::Response, body, number, status);
+            self.send(to, frame);
             drop(permit);
         });
     }
@@ -316,46 +316,29 @@ impl Services {
         self.runtime.spawn(task);
     }
 
-    pub(crate) fn request(
+    /// A request that goes `behind` a group uses the connection that carries the group's messages, so
+    /// it arrives after those that were sent before it.
+    pub(crate) async fn request(
         &self,
-        peer: NodeId,
-        service: u8,
-        body: Vec<u8>,
-    ) -> impl Future<Output = Response> + Send + use<> {
-        let endpoint = self.endpoint.clone();
-        async move {
-            if body.len() > REQUEST_LEN_MAX {
-                return Err(RequestError::TooLarge(body.len()));
-            }
-            let (caller, response) = oneshot::channel();
-            // Register before sending, because the response can arrive at once on another thread.
-            let call = endpoint.exchange.register(peer, caller).ok_or(RequestError::Overloaded)?;
-            if !endpoint.send(peer, FrameKind::Request, body, call.number, service) {
-                return Err(RequestError::Unreachable(peer));
-            }
-            let response = until(&mut Delay::new(REQUEST_TIMEOUT), response).await;
-            response.and_then(Result::ok).unwrap_or(Err(RequestError::Unknown(peer)))
-        }
-    }
-
-    /// Like [`request`](Self::request), but on the connection that carries the messages of `group`,
-    /// so that the request arrives after those that were sent before it.
-    pub(crate) async fn request_behind(
-        &self,
-        group: GroupId,
+        behind: Option<GroupId>,
         peer: NodeId,
         service: u8,
         body: Vec<u8>,
     ) -> Response {
-        let Endpoint { own, peers, exchange, .. } = &*self.endpoint;
-        if peer == *own || body.len() > REQUEST_LEN_MAX {
-            return self.request(peer, service, body).await;
+        if body.len() > REQUEST_LEN_MAX {
+            return Err(RequestError::TooLarge(body.len()));
         }
-
+        let endpoint = &self.endpoint;
         let (caller, response) = oneshot::channel();
-        let call = exchange.register(peer, caller).ok_or(RequestError::Overloaded)?;
+        // Register before sending, because the response can arrive at once on another thread.
+        let call = endpoint.exchange.register(peer, caller).ok_or(RequestError::Overloaded)?;
+
         let frame = Frame::new(FrameKind::Request, encode(body, call.number, service));
-        if !peers.on_stripe(Stripe::of(group)).send(peer, frame) {
+        let is_sent = match behind.filter(|_| peer != endpoint.own) {
+            Some(group) => endpoint.peers.on_stripe(Stripe::of(group)).send(peer, frame),
+            None => endpoint.send(peer, frame),
+        };
+        if !is_sent {
             return Err(RequestError::Unreachable(peer));
         }
         let response = until(&mut Delay::new(REQUEST_TIMEOUT), response).await;
@@ -364,7 +347,9 @@ impl Services {
 
     pub(crate) fn notify(&self, peer: NodeId, service: u8, body: Vec<u8>) -> bool {
         body.len() <= REQUEST_LEN_MAX
-            && self.endpoint.send(peer, FrameKind::Request, body, NOTIFICATION, service)
+            && self
+                .endpoint
+                .send(peer, Frame::new(FrameKind::Request, encode(body, NOTIFICATION, service)))
     }
 
     pub(crate) fn interruption(&self, peer: NodeId) -> impl Future<Output = ()> + Send + use<> {

@@ -16,9 +16,9 @@ const SECRET: &[u8] = b"a secret of the golden file";
 fn identity(own: u64, secret: Option<&[u8]>) -> Identity {
     // Node 4 counts as removed, because a higher id is listed.
     let ids = [1, 2, 3, 9].into_iter().chain((own == 4).then_some(4));
-    let list: Vec<String> = ids.map(|id| format!("{id}=n{id}:1@2")).collect();
+    let list: Vec<String> = ids.map(|id| format!("{id}=n{id}:2")).collect();
     let secret = secret.map(|secret| Secret::new(secret).unwrap());
-    let nodes = NodeList::parse(own, &list.join(",")).unwrap();
+    let nodes = NodeList::parse_peers(own, &list.join(",")).unwrap();
     Identity { cluster: 1, ..Identity::new(&nodes, Security { secret, ..Security::default() }) }
 }
 
