@@ -128,9 +128,9 @@ pub trait Machine: Send + Sync + 'static {
     /// The next leader runs the command again, and waits for 60 s. So does a leader from which no node
     /// could take over. A command that has stalled or killed two leaders is not sent to a third, and
     /// fails with [`CommandError::Abandoned`]. The first leader is not counted if the command's
-    /// process had more than 8 writes in flight, or more than 128 if that leader has stalled. A thread
-    /// cannot be stopped from outside, so a node with a hung command runs no further ones until it is
-    /// restarted.
+    /// process had more than 8 writes in flight. That limit is 128 if the leader has stalled, or if the
+    /// group has five or more voters. A thread cannot be stopped from outside, so a node with a hung
+    /// command runs no further ones until it is restarted.
     ///
     /// # Limitations
     ///

@@ -58,6 +58,10 @@ pub(crate) trait Host: Send + Sync {
     fn committed(&self) -> Result<Index>;
     /// Returns about how many committed entries this node has yet to apply.
     fn apply_backlog(&self) -> u64;
+    /// Returns how many voters the group can lose without losing its majority.
+    fn spare_voters(&self) -> usize {
+        1
+    }
     /// Returns the leader, unless the replica has failed.
     fn leadership(&self) -> Result<Leadership>;
 
@@ -199,6 +203,11 @@ impl Host for RealHost {
     fn apply_backlog(&self) -> u64 {
         let replica = self.group.status().cluster.expect("the group is replicated").replica;
         replica.committed.0.saturating_sub(replica.applied.0)
+    }
+
+    fn spare_voters(&self) -> usize {
+        let replica = self.group.status().cluster.expect("the group is replicated").replica;
+        replica.membership.voters().len().saturating_sub(1) / 2
     }
 
     fn leadership(&self) -> Result<Leadership> {

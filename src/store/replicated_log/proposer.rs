@@ -26,8 +26,9 @@
 //! committed, and otherwise knows that none ever will be.
 //!
 //! Each of those takes a round trip, and a leader is seldom lost because of a command. The first
-//! loss is therefore not counted if more than 8 writes were in flight, or more than 128 if the leader
-//! has stalled. They are proposed again 128 at a time, so that a second loss leaves few suspects.
+//! loss is therefore not counted if more than 8 writes were in flight. They are proposed again 128 at
+//! a time, so that a second loss leaves few suspects. That can cost a third leader, so the limit is
+//! 128 instead of 8 if the leader has stalled, or if the group's majority survives the loss of two.
 //!
 //! Lock order: `last_token`, the group's locks, the state of the queue.
 
@@ -80,7 +81,7 @@ const LOST_LEADERS_MAX: u32 = 2;
 /// The most writes that are proposed one at a time after a stall, or a second loss of a leader.
 const SUSPECTS_MAX: usize = 128;
 
-/// The same after the first loss of a leader that has not stalled.
+/// The same after the first loss of a leader that has not stalled, in a group of up to four voters.
 const FIRST_SUSPECTS_MAX: usize = 8;
 
 /// The longest wait for the entry that closes the session. If that is lost, the replicas close the
@@ -642,6 +643,8 @@ impl Proposer {
         };
 
         let leadership = self.host.leadership().ok();
+        let survives = self.host.spare_voters() >= LOST_LEADERS_MAX as usize
+            && !canary!("library/fatal-command-costs-majority");
         let mut state = lock(&self.queue.state);
 
         // Only a repetition in the same session can tell whether an uncertain request has taken
@@ -652,7 +655,7 @@ impl Proposer {
             return self.give_up(state, &error);
         }
 
-        state.note_lost_leader(&setback, leadership);
+        state.note_lost_leader(&setback, leadership, survives);
         let was_alone = state.session.sent() <= 1;
         state.session.resume();
 
@@ -730,7 +733,13 @@ impl State {
     }
 
     /// Counts a lost leader against the writes that it had, before they are proposed again.
-    fn note_lost_leader(&mut self, setback: &Setback, leadership: Option<Leadership>) {
+    /// `survives` is whether the group keeps its majority if every loss is counted.
+    fn note_lost_leader(
+        &mut self,
+        setback: &Setback,
+        leadership: Option<Leadership>,
+        survives: bool,
+    ) {
         let lost = self.session.lost();
         if lost == 0 {
             return;
@@ -743,10 +752,11 @@ impl State {
             return;
         }
 
-        let is_suspicious = *setback == Setback::Failed(Failure::Refused(Refusal::Stalled))
+        let is_careful = survives
+            || *setback == Setback::Failed(Failure::Refused(Refusal::Stalled))
             || self.last_finished() < self.last_spared
             || canary!("library/lost-commands-repeated-singly");
-        if lost > if is_suspicious { SUSPECTS_MAX } else { FIRST_SUSPECTS_MAX } {
+        if lost > if is_careful { SUSPECTS_MAX } else { FIRST_SUSPECTS_MAX } {
             self.last_spared = self.last_finished() + lost as u64;
             return;
         }

@@ -212,9 +212,11 @@ fn a_committed_write_is_resolved_while_a_later_one_waits_for_a_key_lock() {
 }
 
 #[test]
-fn a_fatal_command_among_many_is_abandoned_alone() {
-    for count in [600, 40] {
+pub(super) fn a_fatal_command_among_many_is_abandoned_alone() {
+    // A group of five must keep its majority.
+    for (count, spare_voters, deaths_max) in [(600, 1, 3), (40, 1, 3), (40, 2, 2), (128, 2, 2)] {
         let group = Group::open(&SimulatedDisk::new(1));
+        *lock(&group.spare_voters) = spare_voters;
         let process = group.start_process(1);
         process.execute(b"first");
 
@@ -224,7 +226,7 @@ fn a_fatal_command_among_many_is_abandoned_alone() {
             ticket.wait().unwrap();
             assert_eq!(command.reply().is_err(), position == count / 2);
         }
-        assert!(group.deaths.load(Ordering::Relaxed) <= 3);
+        assert!(group.deaths.load(Ordering::Relaxed) <= deaths_max);
     }
 }
 

@@ -34,6 +34,7 @@ struct Group {
     now_ms: Mutex<u64>,
     uncertainty: Mutex<TimeUncertainty>,
     deaths: AtomicU32,
+    spare_voters: Mutex<usize>,
     /// While this is `Some`, it takes all proposals, which thus get no reply.
     held: Mutex<Option<Vec<Proposal>>>,
     backlog: Mutex<u64>,
@@ -111,6 +112,10 @@ impl Host for Node {
         *lock(&self.1.backlog)
     }
 
+    fn spare_voters(&self) -> usize {
+        *lock(&self.1.spare_voters)
+    }
+
     fn leadership(&self) -> Result<Leadership> {
         Ok(Leadership { is_leader: false, leader: None, term: 0 })
     }
@@ -143,6 +148,7 @@ impl Group {
             now_ms: HOUR_MS.into(),
             uncertainty: Mutex::default(),
             deaths: 0.into(),
+            spare_voters: 1.into(),
             held: Mutex::default(),
             backlog: Mutex::default(),
             proposals: 0.into(),
@@ -323,7 +329,11 @@ fn the_canaries_of_commands_are_caught() {
         return;
     }
 
-    let canaries: [(&str, fn()); 10] = [
+    let canaries: [(&str, fn()); 11] = [
+        (
+            "library/fatal-command-costs-majority",
+            in_flight::a_fatal_command_among_many_is_abandoned_alone,
+        ),
         (
             "library/lost-commands-repeated-singly",
             in_flight::many_commands_are_not_repeated_one_at_a_time_after_a_lost_leader,
