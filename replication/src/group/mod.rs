@@ -56,7 +56,7 @@ mod throttle;
 mod time;
 mod waiting;
 
-pub use execution::machine::{Application, GroupMachine, Shared, keyspace_entries};
+pub use execution::machine::{Application, BriefCheck, GroupMachine, Shared, keyspace_entries};
 pub use execution::round::{READING_ROUND, ROUND, mark_round_as_reading, round_entry};
 pub use execution::{Accepted, Execution, Executor, Listener, Load, Progress, Round, Work};
 pub use input::Input;

@@ -36,7 +36,7 @@ use super::format::{
     RELEASE_CLAIM, Reply, SessionKind, UPKEEP, body_of, decode_request, is_request, malformed,
     skipped_key,
 };
-use super::proof::Proof;
+use super::proof::{Proof, has_reads};
 use super::recent::RecentWrites;
 use super::sessions::{Sessions, Standing, upkeep};
 use crate::keys::overlay::Overlay;
@@ -345,6 +345,18 @@ impl group::Application for RequestHandler {
         })
     }
 
+    fn brief_check(&self) -> group::BriefCheck {
+        let state = self.shared();
+        Box::new(move |entry| {
+            let request = is_request(entry.header.kind).then(|| decode_request(entry));
+            let Some(Ok((label, Body::Write { proof, batch }))) = request else { return false };
+            let is_point = |op: engine::Op<'_>| matches!(op.kind, OpKind::Put(_) | OpKind::Delete);
+            !has_reads(proof)
+                && engine::Batch::decode(batch).flatten().all(is_point)
+                && lock(&state.sessions).begins_without_reading(&label)
+        })
+    }
+
     fn apply(
         &mut self,
         entry: &Entry<'_>,
@@ -620,6 +632,36 @@ pub(super) mod tests {
         assert_eq!((lost.setback(), lost.uncertain()), (Some(&Setback::Forgotten), 0));
         lost.resume();
         assert!(lost.begin_opening(1).is_some());
+    }
+
+    #[test]
+    fn only_a_write_that_needs_no_stored_data_is_brief() {
+        let log = Log::open(&SimulatedDisk::new(1));
+        let mut session = Session::new(NodeId(1), 1);
+        let opened = log.append(&[&session.begin_opening(0).unwrap()]);
+        session.finish_attempt(opened);
+        let labels: Vec<_> = session.begin_attempt(1, 3).collect();
+
+        let handler = RequestHandler { state: Arc::clone(&log.handler), command_time_ms: UNTIMED };
+        let check = group::Application::brief_check(&handler);
+        let is_brief = |label: Label, body: &Body<'_>| {
+            let mut entry = label.new_entry(0);
+            body.encode_into(&mut entry);
+            check(&Entry::decode(Index(9), &entry).unwrap())
+        };
+        let mut batch = engine::Batch::new();
+        batch.put(KeyspaceId::DEFAULT, b"key", b"value").unwrap();
+        let write = Body::Write { proof: b"", batch: batch.encoded() };
+        let proof = log.prove(Bounds::default());
+        let transaction = Body::Write { proof: &proof, batch: b"" };
+
+        assert!(is_brief(labels[0], &write) && !is_brief(labels[0], &transaction));
+        log.send_at(NOW_MS, labels[0], &write);
+        assert!(is_brief(labels[1], &write));
+        assert!(!is_brief(labels[0], &write), "a retry looks for its reply");
+
+        assert_eq!(log.send_at(NOW_MS, labels[1], &transaction).outcome, Outcome::Conflict);
+        assert!(!is_brief(labels[2], &write), "it may have to delete the stored reply");
     }
 
     #[test]

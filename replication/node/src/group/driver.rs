@@ -335,12 +335,10 @@ impl Driver {
         self.start_committing();
     }
 
-    /// Whether an apply task only installs a few rows that the leader's executor has computed.
-    /// Unless the executor handles all proposals, an entry may be a command, which can run for any
-    /// length of time.
+    /// Whether an apply task only stores a few rows.
     fn is_brief_task(&self, task: &ApplyTask) -> bool {
-        self.member.execution().is_some_and(|execution| execution.trigger().is_none())
-            && task.unapplied_len().is_some_and(|len| len <= BRIEF_LEN_MAX as u64)
+        task.unapplied_len().is_some_and(|len| len <= BRIEF_LEN_MAX as u64)
+            && self.member.shared().only_stores(task)
     }
 
     fn hand_over_task(&mut self) {

@@ -302,9 +302,8 @@ impl<S: Scenario> World<S> {
 
     fn note_outcome(&mut self, id: S::Address, outcome: &Outcome) -> CheckResult {
         self.hash = match outcome {
-            // These two are by far the most frequent, so avoid formatting them.
+            // This is by far the most frequent, so avoid formatting it.
             Outcome::Committed(index) => self.hash.word(1).word(index.0),
-            Outcome::MinMatchIndex(index) => self.hash.word(2).word(index.0),
             _ => {
                 self.trace(|| format!("{id} {outcome:?}"));
                 self.hash.bytes(format!("{outcome:?}").as_bytes())

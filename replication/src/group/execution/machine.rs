@@ -16,6 +16,7 @@ use strandline_engine::{
 };
 
 use super::round;
+use crate::ApplyTask;
 use crate::group::proposals::{Matcher, Registry, lock};
 use crate::group::waiting::{Delay, DelayReport, Delays, Position};
 use crate::group::{
@@ -24,6 +25,9 @@ use crate::group::{
 
 /// The saved state of a [`GroupMachine`] is this magic, followed by the inner machine's state.
 const STATE_MAGIC: [u8; 4] = *b"SLG3";
+
+/// See [`Application::brief_check`].
+pub type BriefCheck = Box<dyn Fn(&Entry<'_>) -> bool + Send + Sync>;
 
 /// A deterministic state machine that executes commands and writes their replies.
 ///
@@ -48,6 +52,12 @@ pub trait Application: Send {
     /// data.
     fn growth_check(&self) -> GrowthCheck {
         Box::new(|_| true)
+    }
+
+    /// Returns a function that tells whether `apply` would be quick and read nothing stored, if it
+    /// got this entry next. A thread that keeps time may then apply it, which saves a thread switch.
+    fn brief_check(&self) -> BriefCheck {
+        Box::new(|_| false)
     }
 
     /// Executes one committed command. Reads and writes go through `changes` and take effect
@@ -111,6 +121,7 @@ pub struct Shared {
     pub(in crate::group) registry: Arc<Registry>,
     time: Arc<GroupTime>,
     execution: OnceLock<Arc<Execution>>,
+    brief_check: OnceLock<BriefCheck>,
     published: AtomicU64,
     pub(in crate::group) delays: Delays,
     is_executor_stuck: AtomicBool,
@@ -135,6 +146,15 @@ impl Shared {
     /// The queue of proposals, if the machine has an [`Executor`].
     pub fn execution(&self) -> Option<&Arc<Execution>> {
         self.execution.get()
+    }
+
+    /// Whether the machine has no more to do for `task` than to store its rows. If the executor handles
+    /// all proposals, it has computed them. Any other entry may be a command that runs for any
+    /// length of time.
+    pub fn only_stores(&self, task: &ApplyTask) -> bool {
+        let check = self.brief_check.get();
+        self.execution().is_some_and(|execution| execution.trigger().is_none())
+            || check.zip(task.only_entry()).is_some_and(|(is_brief, entry)| is_brief(&entry))
     }
 
     /// The last entry that was applied from this node's log and is visible. Unlike the engine's
@@ -224,6 +244,7 @@ impl GroupMachine {
     /// Wraps `inner`. Proposals are registered through `shared`.
     pub fn new(inner: Box<dyn Application>, shared: Arc<Shared>) -> Self {
         let matcher = Matcher::new(shared.registry.clone());
+        shared.brief_check.get_or_init(|| inner.brief_check());
         if let Some(executor) = inner.executor() {
             shared
                 .execution

@@ -24,7 +24,8 @@
 
 use std::sync::{Arc, Weak};
 
-use strandline_engine::{Engine, Index};
+use bytes::Bytes;
+use strandline_engine::{Engine, Entry, Index};
 
 use crate::raft::applied_state::machine::Shared;
 use crate::raft::applied_state::terms::Terms;
@@ -46,6 +47,7 @@ pub struct ApplyTask {
     db: Engine,
     last: Index,
     unapplied_len: Option<u64>,
+    only_entry: Option<Bytes>,
     ticket: Arc<()>,
 }
 
@@ -58,6 +60,11 @@ impl ApplyTask {
     /// Otherwise the task uses the disk only if the state machine reads.
     pub fn unapplied_len(&self) -> Option<u64> {
         self.unapplied_len
+    }
+
+    /// The task's entry, if it has just one.
+    pub(crate) fn only_entry(&self) -> Option<Entry<'_>> {
+        Entry::decode(self.last, self.only_entry.as_ref()?).ok()
     }
 
     /// Runs the state machine. Pass the result to the replica in
@@ -282,7 +289,9 @@ impl ApplyTracker {
         let unapplied_len = is_predictable.then(|| log.bytes_after(self.applied.0));
         let ticket = Arc::new(());
         self.task = TaskState::Running(Arc::downgrade(&ticket));
-        Some(ApplyTask { db: self.db.clone(), last: self.task_end(log), unapplied_len, ticket })
+        let last = self.task_end(log);
+        let only_entry = (last.0 == next).then(|| log.cached_payload(next)).flatten();
+        Some(ApplyTask { db: self.db.clone(), last, unapplied_len, only_entry, ticket })
     }
 
     /// The last entry of the next task. The number of entries is halved until they fit into

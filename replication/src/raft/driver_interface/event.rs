@@ -116,6 +116,4 @@ pub enum Outcome {
     },
     /// All entries up to this index are committed and applied on this replica.
     Committed(Index),
-    /// All entries up to this index are durable on every voter. Only a leader reports this.
-    MinMatchIndex(Index),
 }

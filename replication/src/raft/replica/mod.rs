@@ -516,8 +516,9 @@ impl RaftReplica {
             is_disk_full: self.full_disks.is_full(peer.id),
             sending: self.sender.progress(peer.id),
         };
-        let peers =
-            consensus.progress().into_iter().filter(|peer| is_leader && peer.id != self.core.id());
+        let progress = if is_leader { consensus.progress() } else { Vec::new() };
+        let min_matched = progress.iter().filter(|peer| peer.votes).map(|peer| peer.matched).min();
+        let peers = progress.into_iter().filter(|peer| peer.id != self.core.id());
 
         Status {
             id: self.core.id(),
@@ -527,7 +528,7 @@ impl RaftReplica {
             term: consensus.term(),
             leader,
             committed: consensus.committed(),
-            min_match_index: if is_leader { self.monitor.min_match_index() } else { Index(0) },
+            min_match_index: Index(min_matched.unwrap_or(0)).min(apply_tracker.applied()),
             applied: apply_tracker.applied(),
             last: Index(log.last()),
             last_term: Term(log.term(log.last()).unwrap_or(0)),

@@ -1,12 +1,9 @@
-//! Observes Raft on behalf of the driver: role changes, the minimum match index and peer lag.
+//! Observes Raft on behalf of the driver: role changes and peer lag.
 //!
-//! The replica calls `report` after each step and `tick` on each tick. The *minimum match index* is
-//! the last applied entry that every voter has on disk. Raft knows a peer's lag only in entries, so
-//! a leader also samples the end of its log over time, to express that lag in ticks.
+//! The replica calls `report` after each step and `tick` on each tick. Raft knows a peer's lag only
+//! in entries, so a leader also samples the end of its log over time, to express that lag in ticks.
 
 use std::collections::VecDeque;
-
-use strandline_engine::Index;
 
 use crate::raft::consensus::Consensus;
 use crate::raft::core::Core;
@@ -20,17 +17,12 @@ const SAMPLES_MAX: usize = 1024;
 pub(super) struct Monitor {
     /// The last reported role, term and leader.
     role: Option<(Role, Term, Option<ReplicaId>)>,
-    min_match_index: Index,
     ticks: u64,
     /// On a leader, the last index at each tick on which it had risen, and that tick. Oldest first.
     samples: VecDeque<(u64, u64)>,
 }
 
 impl Monitor {
-    pub(super) fn min_match_index(&self) -> Index {
-        self.min_match_index
-    }
-
     /// The age in ticks of the oldest entry after `matched`, or 0 if there is none. An entry from
     /// before this leader's election counts as appended at the election.
     ///
@@ -62,28 +54,12 @@ impl Monitor {
         }
     }
 
-    /// Adds an outcome for each change since the last call.
+    /// Adds an outcome if the role, the term or the leader has changed since the last call.
     pub(super) fn report(&mut self, core: &Core, output: &mut Output) {
-        let consensus = &core.consensus;
-        let applied = core.apply_tracker.applied();
         let (role, leader) = core.visible_role();
-        let now = (role, consensus.term(), leader);
-        if self.role != Some(now) {
-            let (role, term, leader) = now;
+        let term = core.consensus.term();
+        if self.role.replace((role, term, leader)) != Some((role, term, leader)) {
             output.outcomes.push(Outcome::RoleChanged { role, term, leader });
-            if self.role.is_none_or(|(_, before, _)| before != term) {
-                self.min_match_index = Index(0);
-            }
-            self.role = Some(now);
-        }
-        if consensus.is_leader() {
-            let voters = consensus.progress().into_iter().filter(|peer| peer.votes);
-            let min_match_index =
-                Index(voters.map(|peer| peer.matched).min().unwrap_or(0)).min(applied);
-            // The index falls when a voter is added or loses its disk. Only rises are reported.
-            if min_match_index > std::mem::replace(&mut self.min_match_index, min_match_index) {
-                output.outcomes.push(Outcome::MinMatchIndex(min_match_index));
-            }
         }
     }
 }

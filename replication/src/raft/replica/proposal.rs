@@ -16,6 +16,9 @@ use crate::raft::membership::MembershipEntry;
 use crate::raft::storage::log::Appended;
 use crate::{MembershipChange, Outcome, Refusal, Result, Term};
 
+/// The longest entry that is copied into a buffer with the others of its proposal.
+const PACKED_LEN_MAX: usize = 1 << 10;
+
 /// The position of a proposal's first entry, or the reason why nothing was appended.
 pub(crate) type Placed = Result<LogId, Refusal>;
 
@@ -45,8 +48,17 @@ pub(super) fn propose(
     for entry in &mut entries {
         EntryHeader::stamp_term(entry, core.consensus.term().0)?;
     }
-    let payloads: Vec<Bytes> = entries.into_iter().map(Bytes::from).collect();
-    append(core, &payloads, None)
+    append(core, &into_payloads(entries), None)
+}
+
+/// The log caches entries for a long time. Short ones therefore share one buffer, which costs less
+/// than freeing each of them after it has left the processor's caches.
+fn into_payloads(entries: Vec<Vec<u8>>) -> Vec<Bytes> {
+    if entries.len() == 1 || entries.iter().any(|entry| entry.len() > PACKED_LEN_MAX) {
+        return entries.into_iter().map(Bytes::from).collect();
+    }
+    let mut packed = Bytes::from(entries.concat());
+    entries.iter().map(|entry| packed.split_to(entry.len())).collect()
 }
 
 /// Handles [`Event::ChangeMembership`](crate::Event::ChangeMembership).

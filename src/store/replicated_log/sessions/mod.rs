@@ -60,6 +60,11 @@ impl Sessions {
         }
     }
 
+    /// Returns whether [`begin`](Self::begin) would neither look up nor delete a stored reply.
+    pub(super) fn begins_without_reading(&self, label: &Label) -> bool {
+        label.kind == SessionKind::Ordered && self.ordered.begins_without_reading(label)
+    }
+
     /// Starts a request that is not early, in the entry at `index`. Returns its reply if it must
     /// not be executed. Otherwise the caller executes it, and calls [`finish`](Self::finish).
     pub(super) fn begin(

@@ -111,6 +111,11 @@ impl OrderedSessions {
         }
     }
 
+    pub(super) fn begins_without_reading(&self, label: &Label) -> bool {
+        self.standing(label) == Standing::Due
+            && self.session_of(label).is_some_and(|session| session.stored.is_empty())
+    }
+
     /// Implements [`Sessions::begin`](super::Sessions::begin).
     pub(super) fn begin(
         &mut self,

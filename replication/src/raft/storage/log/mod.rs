@@ -307,6 +307,15 @@ impl Log {
         }
     }
 
+    fn cached(&self, index: u64) -> Option<&Cached> {
+        self.cache.get(usize::try_from(index.checked_sub(self.first_in_memory())?).ok()?)
+    }
+
+    /// The entry at `index`, if it is cached.
+    pub(crate) fn cached_payload(&self, index: u64) -> Option<Bytes> {
+        self.cached(index).map(|entry| entry.payload.clone())
+    }
+
     /// The first cached index, or `last() + 1` if the cache is empty.
     pub(crate) fn first_in_memory(&self) -> u64 {
         self.last() + 1 - u64::try_from(self.cache.len()).expect("a length fits 64 bits")
@@ -374,9 +383,7 @@ impl Log {
     /// The approximate size of the entries after `index`. It is accurate to [`SAMPLE_EVERY`] for
     /// entries seen since the log was opened. Older entries are assumed to have the average size.
     pub(crate) fn bytes_after(&self, index: u64) -> u64 {
-        let cached = index.checked_sub(self.first_in_memory());
-        let cached = cached.and_then(|at| self.cache.get(usize::try_from(at).ok()?));
-        if let Some(entry) = cached {
+        if let Some(entry) = self.cached(index) {
             return self.bytes - entry.end;
         }
         if index >= self.last() {
@@ -397,11 +404,14 @@ impl Log {
         }
     }
 
-    /// Adds a sample to `samples` if one is due, and drops those for trimmed entries.
+    /// Adds a sample to `samples` if one is due, and then drops those for trimmed entries. That takes
+    /// the WAL's lock, so it is not done for every entry.
     fn sample_size(&mut self) {
-        if self.samples.back().is_none_or(|(_, end)| self.bytes - end >= SAMPLE_EVERY) {
-            self.samples.push_back((self.last, self.bytes));
+        if self.samples.back().is_some_and(|(_, end)| self.bytes - end < SAMPLE_EVERY) {
+            return;
         }
+        self.samples.push_back((self.last, self.bytes));
+
         let first = self.db.log().first().0;
         while self.samples.get(1).is_some_and(|(index, _)| *index < first) {
             self.samples.pop_front();
