@@ -29,6 +29,8 @@ const CANARIES: &[(&str, &str, &str, &str)] = &[
     ("server/message-gap-ignored", "subscriptions", "was lost", "message news later"),
     ("server/cut-link-ignored", "subscriptions", "stays cut", "message news later"),
     ("node/early-response-dropped", "links", "dial it later", "took "),
+    ("node/first-lookup-not-awaited", "lookups", "never found", "expected OK"),
+    ("node/previous-addresses-forgotten", "lookups", "previous addresses", "expected OK"),
     ("cluster/users-acknowledged-early", "access", "revoked user", "dir /data"),
     ("cluster/users-lease-ignores-other-links", "access", "only another node", "dir /data"),
     ("redis/renewal-hides-write", "traffic", "same round", "expected 6000"),

@@ -22,6 +22,7 @@
 //! | `shift-clock NAME SECONDS` | Sets a wall clock ahead of the right time, or behind it. 0 corrects it. |
 //! | `link A B MS [BYTES_PER_SECOND]` | Sets the delay and the bandwidth in each direction. |
 //! | `cut A B`, `isolate NAMES`, `heal` | Cuts the link from `A` to `B`, or all links to other servers; ends all cuts. |
+//! | `lookup-time NAME MS` | Makes a server look up each address as if it were a name, in this time. |
 //! | `block-udp NAMES` | Drops the datagrams on all their links, until `heal`. |
 //! | `reset A B` | Breaks the connections between `A` and `B`. |
 //! | `silence A B` | Loses the data on the present connections from `A` to `B`, without closing them. |
@@ -241,6 +242,11 @@ impl Simulated {
             ("break-at", [text]) => assert_eq!(network::break_at(Some((*text).into())), None),
             ("shift-clock", [name, seconds]) => {
                 world::shift_clock(machine(names, name), seconds.parse().unwrap());
+            }
+            ("lookup-time", [name, time]) => {
+                for number in machines(name) {
+                    world::set_lookup_time(number, milliseconds(time));
+                }
             }
             ("sync-time", [name, time]) => {
                 for number in machines(name) {

@@ -1,4 +1,4 @@
-//! Connects a real socket to `HOST:PORT`.
+//! Connects a socket to `HOST:PORT`.
 //!
 //! A lookup takes 5 s for each name server that is down, which is longer than most calls between
 //! nodes may take. So a lookup has its own thread and its own time limit, and all who ask for the
@@ -10,13 +10,17 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use strandline_disk::canary;
 use strandline_disk::sync::lock;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
+
+use super::clock::Instant;
+use super::simulation::installed;
+use super::task::JoinSet;
+use super::thread;
 
 /// The resolver of glibc gives up after two rounds of 5 s for each of three name servers.
 const LOOKUP_MAX: Duration = Duration::from_secs(30);
@@ -30,12 +34,29 @@ const NAMES_MAX: usize = 4096;
 static NAMES: Names = Names(Mutex::new(BTreeMap::new()));
 
 /// Connects to `address`. Each of its IP addresses gets the time `within`, after the lookup.
-pub(super) async fn connect(address: &str, within: Duration) -> io::Result<TcpStream> {
-    let addresses = match address.parse() {
-        Ok(numeric) => vec![numeric],
-        Err(_) => NAMES.resolve(address, |name| Ok(name.to_socket_addrs()?.collect())).await?,
+pub(super) async fn connect<
+    T: Send + 'static,
+    F: Future<Output = io::Result<T>> + Send + 'static,
+>(
+    address: &str,
+    within: Duration,
+    connect: impl Fn(SocketAddr) -> F,
+) -> io::Result<T> {
+    let addresses = match (address.parse(), installed().map(|one| one.lookup_time())) {
+        (Ok(numeric), Some(Some((process, time)))) => {
+            let look_up = move |_: &str| {
+                thread::sleep(time);
+                Ok(vec![numeric])
+            };
+            NAMES.resolve(&format!("{address} in {process}"), look_up).await?
+        }
+        (Ok(numeric), _) => return timeout(within, connect(numeric)).await?,
+        (Err(error), Some(_)) => return Err(io::Error::other(error)),
+        (Err(_), None) => {
+            NAMES.resolve(address, |name| Ok(name.to_socket_addrs()?.collect())).await?
+        }
     };
-    first_to_connect(addresses, within, TcpStream::connect).await
+    first_to_connect(addresses, within, connect).await
 }
 
 /// The last lookup of each name.
@@ -57,7 +78,9 @@ impl Names {
         look_up: impl FnOnce(&str) -> io::Result<Vec<SocketAddr>> + Send + 'static,
     ) -> io::Result<Vec<SocketAddr>> {
         let Lookup { mut result, previous, .. } = self.join_or_start(name, look_up)?;
-        let patience = if previous.is_some() { HEAD_START } else { LOOKUP_MAX };
+        let previous = previous.filter(|_| !canary!("node/previous-addresses-forgotten"));
+        let is_hurried = previous.is_some() || canary!("node/first-lookup-not-awaited");
+        let patience = if is_hurried { HEAD_START } else { LOOKUP_MAX };
         let _ = timeout(patience, result.wait_for(Option::is_some)).await;
 
         match &*result.borrow() {
@@ -88,8 +111,7 @@ impl Names {
         // A blocking task would keep its runtime from shutting down.
         let (sender, result) = watch::channel(None);
         let owned = name.to_owned();
-        let thread = std::thread::Builder::new().name("name-lookup".into());
-        thread.spawn(move || sender.send_replace(Some(look_up(&owned))))?;
+        thread::spawn("name-lookup", move || sender.send_replace(Some(look_up(&owned))))?;
 
         if names.len() >= NAMES_MAX {
             names.clear();

@@ -14,7 +14,6 @@ use std::time::Duration;
 use socket2::{Domain, SockRef, Socket, Type};
 use strandline_disk::give_back_descriptors_after;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
-use tokio::time::timeout;
 
 use super::dial;
 use super::simulation::{Datagrams, Listener, Stream, installed};
@@ -196,14 +195,13 @@ impl TcpStream {
     /// Connects to `HOST:PORT`, or fails with [`ErrorKind::TimedOut`] after `within`. The lookup of
     /// a name has a longer limit of its own.
     pub async fn connect(address: &str, within: Duration) -> io::Result<TcpStream> {
-        Ok(TcpStream(match installed() {
-            None => Real(
-                dial::connect(address, within).await.inspect_err(give_back_descriptors_after)?,
-            ),
-            Some(simulation) => {
-                Simulated(timeout(within, simulation.connect(parse(address)?)).await??)
-            }
-        }))
+        let connect = |address: SocketAddr| async move {
+            Ok(TcpStream(match installed() {
+                None => Real(tokio::net::TcpStream::connect(address).await?),
+                Some(simulation) => Simulated(simulation.connect(address).await?),
+            }))
+        };
+        dial::connect(address, within, connect).await.inspect_err(give_back_descriptors_after)
     }
 
     /// The address of this end.

@@ -14,6 +14,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use strandline_disk::Disk;
 use strandline_engine::Engine;
@@ -74,6 +75,9 @@ pub trait Simulation: Sync {
 
     /// Listens for connections.
     fn listen(&self, address: SocketAddr) -> io::Result<Arc<dyn Listener>>;
+    /// If the calling process takes every address for a name, the id of that process and the time
+    /// that a lookup takes.
+    fn lookup_time(&self) -> Option<(usize, Duration)>;
     /// Opens a connection.
     fn connect(&self, address: SocketAddr) -> Connecting;
     /// Binds a socket for datagrams.

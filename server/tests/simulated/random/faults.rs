@@ -10,7 +10,7 @@ use super::Audience;
 use crate::client::await_answer;
 use crate::cluster::Cluster;
 use crate::world::process::State;
-use crate::world::{below, network, now, pick};
+use crate::world::{below, network, now, pick, set_lookup_time};
 
 /// The number of failures and pieces of planned work in one run.
 pub(super) const FAULTS: u8 = 3;
@@ -27,6 +27,7 @@ enum Failure {
     SlowLinks,
     Resets,
     HungDisk,
+    SlowLookups,
 }
 
 /// A failure, and the time from its start until the cluster was well again.
@@ -126,7 +127,17 @@ impl Nemesis<'_> {
         let victim = pick(&members);
         let others: Vec<u8> = members.iter().copied().filter(|one| *one != victim).collect();
         let failure = pick(&[
-            Kill, PowerCut, Wipe, Stall, Isolation, Deafness, OneLink, SlowLinks, Resets, HungDisk,
+            Kill,
+            PowerCut,
+            Wipe,
+            Stall,
+            Isolation,
+            Deafness,
+            OneLink,
+            SlowLinks,
+            Resets,
+            HungDisk,
+            SlowLookups,
         ]);
         tracing::info!(victim, "TEST: {failure:?}");
 
@@ -140,6 +151,9 @@ impl Nemesis<'_> {
             super::choose_links();
         }
         for member in members {
+            if matches!(failure, SlowLookups) {
+                set_lookup_time(member, Duration::from_millis(1));
+            }
             let machine = self.cluster.machine(member);
             if machine.state() == State::Ended {
                 machine.restart();
@@ -182,6 +196,15 @@ impl Nemesis<'_> {
                 link.delay_ms = below(200);
                 link.bytes_per_second = Some(50_000);
             }),
+            Failure::SlowLookups => {
+                for &number in others[..pick(&[0, others.len()])].iter().chain([&victim]) {
+                    set_lookup_time(number, Duration::from_millis(pick(&[400, 5000])));
+                }
+                // A node looks a name up only when it connects.
+                for &other in others {
+                    network::reset(victim, other);
+                }
+            }
             Failure::Resets => {
                 for _ in 0..5 {
                     network::reset(victim, pick(others));

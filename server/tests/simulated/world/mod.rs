@@ -44,6 +44,8 @@ thread_local! {
     static TRACE: RefCell<DefaultHasher> = RefCell::default();
     /// The seconds by which the wall clock of each machine is ahead.
     static CLOCK_SHIFTS: RefCell<BTreeMap<u8, i64>> = const { RefCell::new(BTreeMap::new()) };
+    /// The time that a lookup takes on the machines that take every address for a name.
+    static LOOKUP_TIMES: RefCell<BTreeMap<u8, Duration>> = const { RefCell::new(BTreeMap::new()) };
     static START: Instant = Instant::now();
 }
 
@@ -73,6 +75,11 @@ fn now_us() -> u64 {
 /// Sets the wall clock of a machine this far ahead of the right time. It lasts across restarts.
 pub(crate) fn shift_clock(machine: u8, ahead_s: i64) {
     CLOCK_SHIFTS.with_borrow_mut(|shifts| shifts.insert(machine, ahead_s));
+}
+
+/// Makes a machine look up each address that it connects to, in this time. It lasts across restarts.
+pub(crate) fn set_lookup_time(machine: u8, time: Duration) {
+    LOOKUP_TIMES.with_borrow_mut(|times| times.insert(machine, time));
 }
 
 /// Returns a number below `bound` that follows from the seed.
@@ -197,6 +204,11 @@ impl Simulation for World {
 
     fn listen(&self, address: SocketAddr) -> io::Result<Arc<dyn Listener>> {
         network::listen(threads::process().machine, address)
+    }
+
+    fn lookup_time(&self) -> Option<(usize, Duration)> {
+        let process = threads::process();
+        LOOKUP_TIMES.with_borrow(|times| Some((process.id, *times.get(&process.machine)?)))
     }
 
     fn connect(&self, address: SocketAddr) -> Connecting {

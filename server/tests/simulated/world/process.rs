@@ -30,6 +30,11 @@ const SLICES_MAX: usize = 64;
 /// A store looks for space to reclaim once in this many intervals.
 const RECLAIM_INTERVALS: u64 = 40;
 
+thread_local! {
+    /// The number of processes so far.
+    static STARTED: Cell<usize> = const { Cell::new(0) };
+}
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum State {
     Running,
@@ -38,6 +43,7 @@ pub(crate) enum State {
 }
 
 pub(crate) struct Process {
+    pub(super) id: usize,
     pub(super) machine: u8,
     state: Cell<State>,
     /// The threads that were woken during a stall.
@@ -55,6 +61,7 @@ impl Process {
     pub(crate) fn new(machine: u8, disk: Arc<SimulatedDisk>) -> Rc<Process> {
         disk.set_stepped(true);
         let process = Rc::new(Process {
+            id: STARTED.replace(STARTED.get() + 1),
             machine,
             state: Cell::new(State::Running),
             postponed: RefCell::default(),
