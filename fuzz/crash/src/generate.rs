@@ -53,7 +53,7 @@ impl Program {
         let mut setup = Setup {
             disk_seed: disk_seed.into(),
             has_hard_links: disk_seed >> 14 != 1,
-            reserves_zeros: (disk_seed >> 7) % 4 != 0,
+            reserves_zeros: !(disk_seed >> 7).is_multiple_of(4),
             compaction_rate: COMPACTION_RATES[usize::from(disk_seed >> 11) % 8],
             ignores_fsync: false,
             reorders: choices.any(),

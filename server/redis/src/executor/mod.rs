@@ -342,7 +342,7 @@ impl Draft {
     ) -> Result {
         let Envelope { opcode, tracker, is_proxied, .. } = self.envelope;
         // Active expiry is proposed only while the time is certain.
-        let uncertainty = Some(self.uncertainty).filter(|_| opcode != expiry::OPCODE_SWEEP);
+        let uncertainty = (opcode != expiry::OPCODE_SWEEP).then_some(self.uncertainty);
         let time = self.shared.expiry_mark.time(header.time_ms, uncertainty.unwrap_or_default());
         let budget = std::mem::take(&mut self.budget);
         let Self { shared, state, overlay, effects, .. } = self;
