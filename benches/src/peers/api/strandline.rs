@@ -1,6 +1,7 @@
 //! Strandline, with its defaults apart from what a variant asks for.
 
-use std::path::Path;
+use std::hint::black_box;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ const TTL: Duration = Duration::from_secs(24 * 3600);
 struct Strandline {
     /// The local store, or the leader's replica.
     db: Db,
+    dir: PathBuf,
     setup: Setup,
     keyspaces: Vec<Keyspace>,
     accounts: OnceLock<Keyspace<u64, Account>>,
@@ -80,6 +82,7 @@ fn open(dir: &Path, setup: Setup) -> Result<Box<dyn Calls>> {
         counters: OnceLock::new(),
         start: db.position(),
         db,
+        dir: dir.to_owned(),
         setup,
         nodes,
         own_node,
@@ -318,6 +321,18 @@ impl Calls for Strandline {
         Ok(())
     }
 
+    fn read_feed_of_accounts(&self, visit: &mut dyn FnMut(Account)) -> Result<()> {
+        let mut feed = self.db.changes(self.start)?;
+        while let Some(commit) = feed.try_next()? {
+            for change in commit.changes_in(self.accounts()?)? {
+                if let ::strandline::Change::Put { value, .. } = change {
+                    visit(value);
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn catch_up(&self) -> Result<()> {
         Ok(self.db.catch_up().map(drop)?)
     }
@@ -336,6 +351,10 @@ impl Calls for Strandline {
         Ok(self.db.archiver(&target(dir)?)?.backup(&Progress::default()).map(drop)?)
     }
 
+    fn salvage(&self, dir: &Path) -> Result<()> {
+        Ok(::strandline::salvage(&self.dir, dir).map(drop)?)
+    }
+
     fn run(&self, chore: Chore) -> Result<()> {
         match chore {
             Chore::Sync => self.db.sync()?,
@@ -346,6 +365,8 @@ impl Calls for Strandline {
                 self.accounts.get().map(|accounts| accounts.compact_range(..)).transpose()?;
             }
             Chore::Statistics => drop(self.db.statistics()?),
+            Chore::Health => drop(black_box(self.db.health())),
+            Chore::Metrics => drop(::strandline::metrics(&[("bench", &self.db)])?),
             Chore::SwapKeyspaces => {
                 self.db.keyspace("left").and(self.db.keyspace("right"))?;
                 self.db.swap_keyspaces("left", "right")?;

@@ -118,6 +118,10 @@ pub enum Chore {
     Compact,
     /// Reads the store's statistics.
     Statistics,
+    /// Asks whether all is well.
+    Health,
+    /// Renders the metrics for Prometheus.
+    Metrics,
     /// Exchanges the names of two keyspaces.
     SwapKeyspaces,
     /// Copies the first keyspace, and drops the copy.
@@ -230,6 +234,15 @@ pub trait Calls: Sync {
         unsupported()
     }
 
+    /// Visits the accounts that all commits since the store was created have put.
+    fn read_feed_of_accounts(&self, visit: &mut dyn FnMut(Account)) -> Result<()> {
+        self.read_feed(&mut |_, value| {
+            if let Ok(account) = rmp_serde::from_slice(value) {
+                visit(account);
+            }
+        })
+    }
+
     /// Brings a read-only store up to date.
     fn catch_up(&self) -> Result<()> {
         unsupported()
@@ -247,6 +260,11 @@ pub trait Calls: Sync {
 
     /// Adds a backup to those in `dir`.
     fn back_up(&self, _dir: &Path) -> Result<()> {
+        unsupported()
+    }
+
+    /// Copies every pair that can be read to a new store in `dir`.
+    fn salvage(&self, _dir: &Path) -> Result<()> {
         unsupported()
     }
 

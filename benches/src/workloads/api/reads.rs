@@ -198,6 +198,23 @@ pub(super) fn feed(bench: &Bench<'_>) -> Result<f64> {
     Ok(bench.in_pairs(rate))
 }
 
+/// Like [`feed`], but decodes each value.
+pub(super) fn feed_of_accounts(bench: &Bench<'_>) -> Result<f64> {
+    let store = bench.empty()?;
+    let pairs = bench.data.pairs;
+    for number in 0..pairs {
+        store.put_account(&account(number))?;
+    }
+    store.run(Chore::Sync)?;
+
+    let rate = bench.repeat(|_| {
+        let mut next = 0;
+        store.read_feed_of_accounts(&mut |account| next += u64::from(account.number == next))?;
+        check(next == pairs, "the change feed has missed commits")
+    })?;
+    Ok(bench.in_pairs(rate))
+}
+
 /// Puts one key, brings a read-only store up to date, and finds the key there.
 pub(super) fn catch_up(bench: &Bench<'_>) -> Result<f64> {
     let dir = bench.new_dir();

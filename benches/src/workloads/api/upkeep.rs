@@ -98,6 +98,15 @@ pub(super) fn checkpoint(bench: &Bench<'_>) -> Result<f64> {
     })
 }
 
+/// Returns pairs per second.
+pub(super) fn salvage(bench: &Bench<'_>) -> Result<f64> {
+    let store = bench.loaded()?;
+    let dir = bench.new_dir();
+    let (seconds, ()) = bench.time(|| store.salvage(&dir))?;
+    check_copy(bench, &dir, bench.data.pairs)?;
+    Ok(bench.in_pairs(1.0 / seconds))
+}
+
 /// Restores the latest backup, checks it, and returns the seconds of the restore.
 fn check_backup(bench: &Bench<'_>, backups: &Path, pairs: u64) -> Result<f64> {
     let dir = bench.new_dir();

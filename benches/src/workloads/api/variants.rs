@@ -12,6 +12,7 @@ const HOT_KEY: Row = ("transaction-on-a-hot-key", writes::transaction::<1, 0>);
 const COMMAND: Row = ("command", writes::command);
 const SWAP: Row = ("compare-and-swap", writes::compare_and_swap);
 const FEED: Row = ("change-feed", reads::feed);
+const TYPED_FEED: Row = ("change-feed", reads::feed_of_accounts);
 const GET: Row = ("get", reads::get);
 const MULTI_GET: Row =
     ("multi-get-of-10", |bench| get_many(bench, 10, |store, keys, to| store.multi_get(keys, to)));
@@ -20,6 +21,7 @@ const SNAPSHOT: Row = ("snapshot-and-get", |bench| {
 });
 const SCAN: Row = ("scan", |bench| reads::scan(bench, Order::Forward));
 const RANGE: Row = ("range-of-10", |bench| reads::range_of_ten(bench, Order::Forward));
+const HEALTH: Row = ("health", |bench| upkeep::short_chore(bench, Chore::Health));
 
 const WRITES: [Row; 8] = [
     PUT,
@@ -86,7 +88,7 @@ const IN_MEMTABLE: [Row; 5] = [
     ("close-and-reopen", upkeep::close_and_reopen),
 ];
 
-const FILES: [Row; 9] = [
+const FILES: [Row; 10] = [
     ("ingest-1000", writes::ingest::<1000>),
     ("ingest-all", writes::ingest::<{ u64::MAX }>),
     ("open-new", upkeep::open_new),
@@ -96,12 +98,15 @@ const FILES: [Row; 9] = [
     ("backup-full", upkeep::full_backup),
     ("backup-incremental", upkeep::incremental_backup),
     ("restore", upkeep::restore),
+    ("salvage", upkeep::salvage),
 ];
 
-const OTHERS: [Row; 3] = [
+const OTHERS: [Row; 5] = [
     ("create-and-drop-keyspace", writes::create_and_drop),
     ("swap-keyspaces", |bench| upkeep::short_chore(bench, Chore::SwapKeyspaces)),
     ("statistics", |bench| upkeep::short_chore(bench, Chore::Statistics)),
+    HEALTH,
+    ("metrics", |bench| upkeep::short_chore(bench, Chore::Metrics)),
 ];
 
 /// Returns all variants, in the order of the report.
@@ -112,6 +117,7 @@ pub fn variants() -> Vec<Variant> {
     let durable = Setup { is_synced: true, ..transactional };
     let replicated = Setup { is_replicated: true, has_feed: true, ..durable };
     let in_async = |setup| Setup { is_async: true, ..setup };
+    let with_feed = Setup { has_feed: true, ..plain };
     let read_only = Setup { is_read_only: true, ..plain };
 
     let full = |suffix, setup, rows: &[Row]| Variant {
@@ -156,7 +162,8 @@ pub fn variants() -> Vec<Variant> {
         small("/expiring", Setup { is_expiring: true, ..plain }, &[PUT, GET]),
         small("/100-keyspaces", Setup { keyspaces: 100, ..plain }, &[PUT, BATCH, GET]),
         small("/read-only", read_only, &[GET, SCAN, ("put-and-catch-up", reads::catch_up)]),
-        Variant { pairs_divisor: 20, ..full("", Setup { has_feed: true, ..plain }, &[FEED]) },
+        Variant { pairs_divisor: 20, ..full("", with_feed, &[FEED]) },
+        Variant { pairs_divisor: 20, ..full("/typed", with_feed, &[TYPED_FEED]) },
         full("", plain, &FILES),
         small("", synced, &OTHERS),
         small("/async", in_async(plain), &[PUT, BATCH]),
@@ -165,7 +172,7 @@ pub fn variants() -> Vec<Variant> {
         full("/async", in_async(plain), &[GET, MULTI_GET, SCAN, RANGE]),
         small("/replicated", replicated, &[PUT, BATCH, TRANSACTION, SWAP, COMMAND]),
         on(64, small("/replicated/64-threads", replicated, &[PUT, TRANSACTION, HOT_KEY, COMMAND])),
-        small("/replicated", replicated, &[GET, MULTI_GET, SNAPSHOT, SCAN, RANGE]),
+        small("/replicated", replicated, &[GET, MULTI_GET, SNAPSHOT, SCAN, RANGE, HEALTH]),
         small("/replicated/async", in_async(replicated), &[PUT, GET]),
     ]
 }
