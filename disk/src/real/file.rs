@@ -17,7 +17,7 @@ use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 #[cfg(unix)]
 use super::orphaned_writes;
@@ -87,6 +87,9 @@ pub(crate) struct RealFile {
     device: Option<Arc<IoBudget>>,
     /// Counts the space that the file takes. The files of a probe have none.
     volume: Option<Arc<RecentVolume>>,
+    /// The end of what was written or reserved through this descriptor. A write below it takes no
+    /// more space.
+    end: AtomicU64,
 }
 
 impl Drop for RealFile {
@@ -106,9 +109,11 @@ impl RealFile {
         self
     }
 
-    fn note_growth(&self, len: u64) {
+    /// Counts the space that the `len` bytes before `end` take, unless it is counted already.
+    fn note_growth(&self, end: u64, len: u64) {
         if let Some(volume) = &self.volume {
-            volume.note_growth(len);
+            let counted = self.end.fetch_max(end, Ordering::Relaxed);
+            volume.note_growth(end.saturating_sub(counted).min(len));
         }
     }
 
@@ -164,6 +169,7 @@ impl RealFile {
             path_check,
             device: None,
             volume: None,
+            end: AtomicU64::new(0),
         })
     }
 
@@ -242,7 +248,7 @@ impl RealFile {
         loop {
             match platform::fallocate(&self.file, len) {
                 Ok(()) => {
-                    self.note_growth(growth);
+                    self.note_growth(len, growth);
                     return Ok(true);
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
@@ -366,7 +372,7 @@ impl File for RealFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()> {
         let _operation = self.begin("write");
-        self.note_growth(bytes.len() as u64);
+        self.note_growth(offset.saturating_add(bytes.len() as u64), bytes.len() as u64);
         if !self.direct {
             return self.write_aligned(bytes, offset);
         }

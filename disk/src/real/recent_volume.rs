@@ -180,7 +180,7 @@ mod tests {
         hang(&disk, dir.path(), 5000);
 
         let file = disk.open(&dir.path().join("table"), OpenMode::Create).unwrap();
-        for (offset, available) in [(0, 2000), (3000, 0)] {
+        for (offset, available) in [(0, 2000), (0, 2000), (1000, 1000), (4000, 0)] {
             file.write_at(&[1; 3000], offset).unwrap();
             assert_eq!(disk.volume(dir.path()), volume(available));
         }
