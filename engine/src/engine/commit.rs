@@ -318,6 +318,8 @@ impl Committer {
                 Ok(true) => unfinished = applier.unfinished.take(),
                 Ok(false) => {
                     self.clear_failure(&mut applier);
+                    // No later entry may have followed the repeated one.
+                    applier.machine.published(self.tree.applied());
                     return Ok(());
                 }
                 Err(error) => {
