@@ -709,7 +709,14 @@ impl Destination {
     /// Renews the lease of the marker `key`, unless the server has revoked it.
     pub(super) fn renew_lease(&mut self, key: &[u8]) -> Result<()> {
         self.router.allow_restarts();
-        self.ask_marker(&[b"PEXPIREAT", key, next_lease().as_bytes(), b"GT"]).map(drop)
+        // The time is counted up, because this machine's clock may be set back.
+        match self.ask_marker(&[b"PEXPIRETIME", key])? {
+            Some(Reply::Integer(time)) if LEASES_MS.contains(&time) => {
+                let next = (time + 1).to_string();
+                self.ask_marker(&[b"PEXPIREAT", key, next.as_bytes(), b"GT"]).map(drop)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Closes the connections, and keeps what it knows of the nodes.
