@@ -112,7 +112,7 @@ fn files_are_read_as_windows_saves_them() {
     let utf16 = |text: &str| Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
     fs::write(dir.sibling("redis.conf"), utf16("\u{feff}aclfile users.acl\r\n")).unwrap();
 
-    fs::write(dir.sibling("users.acl"), "\u{feff}user ann on >a\u{a0}b +@all\r\n").unwrap();
+    fs::write(dir.sibling("users.acl"), "\u{feff}user ann on >cr\u{e8}me +@all\r\n").unwrap();
     assert_exit(strandline(&dir, "config check redis.conf"), 0, "");
     fs::write(dir.sibling("users.acl"), b"# cr\xe8me\r\nuser ann on >cr\xe8me\r\n").unwrap();
     let (code, output) = strandline(&dir, "config check redis.conf");
