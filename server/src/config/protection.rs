@@ -57,6 +57,11 @@ impl<'a> Protections<'a> {
         self.nodes.iter().find(|(id, _)| *id == node).map(|(_, protection)| protection)
     }
 
+    /// Returns whether a node has recorded the `requirepass` that `rule` adds.
+    fn has_password(&self, rule: &str) -> bool {
+        self.nodes.iter().any(|(_, one)| matches!(one, Protection::Password(own) if own == rule))
+    }
+
     /// Returns the passwords that commands have given the default user.
     fn stored_passwords(&self) -> Option<&[String]> {
         self.table.get(DEFAULT_USER)?.passwords()
@@ -118,8 +123,11 @@ impl<'a> Protections<'a> {
         let mut settings = vec![SETTING.to_owned(), Vec::from_iter(words).join(" ")];
 
         // Without a record, as on a new node, the password may be the one that was replaced.
+        // After a restore under other IDs, the record of the original's nodes tells which it is.
+        let is_restored =
+            !self.nodes.is_empty() && !self.nodes.iter().any(|(id, _)| is_member(*id));
         if let Protection::Password(rule) = own
-            && earlier.is_some()
+            && (earlier.is_some() || is_restored && !self.has_password(rule))
             && self.is_overridden()
             && !self.stored_passwords().unwrap_or_default().iter().any(|hash| *hash == rule[1..])
         {
@@ -254,6 +262,19 @@ mod tests {
             let stored = table.password_rule().map(str::to_owned);
             let rule = stored.or(Protections::of(&table).inherited_rule());
             assert_eq!(rule, expected.map(rule_of), "{steps}");
+        }
+    }
+
+    #[test]
+    fn only_a_new_password_replaces_that_of_a_cluster_restored_under_other_ids() {
+        for (configured, expected) in [("old", "set"), ("new", "new")] {
+            let mut table = table_after("4:old 5:old set:set");
+            for node in [1, 2] {
+                let own = Protection::Password(rule_of(configured));
+                let settings = Protections::of(&table).update(node, &own, |id| id <= 2);
+                store(&mut table, &settings.unwrap());
+                assert_eq!(table.password_rule(), Some(&*rule_of(expected)), "{configured}");
+            }
         }
     }
 
