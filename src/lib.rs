@@ -103,6 +103,7 @@ mod machine;
 mod metrics;
 mod options;
 mod read_only;
+mod repair;
 #[cfg(feature = "replicated")]
 pub mod replicated;
 mod salvage;
@@ -139,6 +140,8 @@ pub use metrics::metrics;
 pub use options::Options;
 #[doc(hidden)]
 pub use read_only::copy_on_write;
+#[doc(hidden)]
+pub use repair::cut_log;
 #[doc(hidden)]
 pub use salvage::salvage_with;
 pub use salvage::{LostRange, Salvaged, salvage};

@@ -1,4 +1,4 @@
-//! Leaves a gap in the positions of a checkpoint or a restored backup.
+//! Leaves a gap in the positions of a checkpoint, a restored backup or a store whose WAL was cut.
 //!
 //! Such a copy starts a new history. If it went on counting, its commits would get the positions of
 //! the original's later ones, and a change feed that resumes at one of those would skip commits.
