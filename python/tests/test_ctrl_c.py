@@ -6,6 +6,7 @@ import operator
 import os
 import pathlib
 import re
+import signal
 import time
 import unittest
 from collections.abc import Callable
@@ -113,6 +114,20 @@ class LocalStore(Case):
             if closes_again:
                 db.close()
         self.assertEqual(list(self.open(path)), [b"0", b"1"])
+
+    def test_a_handler_that_closes_too_waits_until_the_store_is_closed(self) -> None:
+        path = self.directory()
+        db = self.open(path, sync=False)
+        db[b"key"] = bytes(8 << 20)
+        keys = []
+
+        def close_and_reopen(*_: object) -> None:
+            db.close()
+            keys.extend(self.open(path))
+
+        self.addCleanup(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, close_and_reopen))
+        after_ctrl_c(db._store().close)
+        self.assertEqual(keys, [b"key"])
 
     def test_an_interrupted_write_is_whole_and_never_follows_a_later_one(self) -> None:
         db = self.open()

@@ -268,11 +268,12 @@ impl Shared {
         }
 
         let (report, outcome) = async_channel::bounded(1);
+        // A signal handler or another thread may close the store too, and must wait for this call.
+        *lock(&self.closing) = Some(outcome);
         let ended = in_order(py, self.origin.dir(), move || {
             drop(report.try_send(close()));
             Ok(())
         });
-        *lock(&self.closing) = Some(outcome);
         closed.and(ended.and_then(|()| self.finish_closing(py)))
     }
 
