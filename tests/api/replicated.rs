@@ -8,11 +8,10 @@ use std::time::Duration;
 use futures_lite::future::{block_on, poll_once};
 use strandline::backup::{Point, Progress, Target};
 use strandline::replicated::{self, Node, NodeOptions};
-use strandline::{Change, Db, Error, Position, ProblemKind, Result, Severity, Value};
+use strandline::{Change, Db, Error, Position, Result, Value};
 
 use crate::changes::drain;
 use crate::cluster::{Cluster, Relay, slow_link, store, unused_address, voters};
-use crate::monitoring::{await_problem, find};
 use crate::{PATIENCE, keys, wait_for};
 
 fn number(value: Option<Value>) -> u64 {
@@ -299,6 +298,10 @@ fn a_feed_without_a_leader_says_so_and_then_continues() {
 #[test]
 #[cfg(unix)] // On Windows, creating a symbolic link needs a privilege.
 fn a_node_that_needs_a_snapshot_converges_while_writes_continue() {
+    use strandline::{ProblemKind, Severity};
+
+    use crate::monitoring::{await_problem, find};
+
     let cluster = Cluster::new(3);
     let open = |id| {
         let node = cluster.options(id).retention_bytes(1);

@@ -278,7 +278,11 @@ impl Model {
                     new_log_id: 7,
                     ..Options::default()
                 };
-                let wal = open(&disk, options).expect("nothing fails yet");
+                // Opening needs more than the 32 KiB of stack that loom gives its main thread.
+                let opener = loom::thread::Builder::new().stack_size(1 << 14);
+                let opened = disk.clone();
+                let opening = opener.spawn(move || open(&opened, options)).expect("loom spawns it");
+                let wal = opening.join().expect("no thread panics").expect("nothing fails yet");
                 disk.fail(failing.clone());
                 let others: Vec<_> = (0..threads)
                     .map(|thread| {
