@@ -1,7 +1,7 @@
 //! Remembers how the configuration has protected the data, so that a start without that
 //! configuration does not open it.
 //!
-//! In a cluster, each node records its [`Protection`] among the cluster's settings, as
+//! In a cluster, each node records its `Protection` among the cluster's settings, as
 //! `configured-logins` with a value such as `2=#HASH 1=users 3=none`. The latest change is last.
 //!
 //! | A node starts | Effect |
@@ -11,7 +11,7 @@
 //! | without the users that protected it | It is refused. |
 //!
 //! A backup has the cluster's settings. For a standalone server, it has a [`Login`] instead, which
-//! the restored server turns into a [saved](super::saved) `requirepass`.
+//! the restored server turns into a saved `requirepass`.
 
 use strandline_disk::Disk;
 use strandline_node::backup::{Layout, Login};
