@@ -351,7 +351,9 @@ fn check_verifiable(directory: &Directory, record: &Record) -> Result<()> {
 
     // Not every file system has an id, so a missing run must also be missing from the right mount.
     let is_misplaced = directory.id().is_none() && found.mount_point != expected.mount_point;
-    let reason = if record.acknowledged() == 0 {
+    // Cutting the power later would not help a run that has ended by itself. It gets no verdict
+    // either, and the message for that.
+    let reason = if record.acknowledged() == 0 && record.end != End::Finished {
         "the witness has heard of no acknowledged write, so there is nothing to verify; repeat the \
          test, and cut the power later"
             .into()
