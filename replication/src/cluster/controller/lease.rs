@@ -66,7 +66,7 @@ struct Waiter {
 }
 
 /// One node's lease, and its waits for those of the others. Times are on its monotonic clock.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Lease {
     own: NodeId,
     /// The nonce of this node's heartbeats.
@@ -100,25 +100,7 @@ pub(super) struct Lease {
 
 impl Lease {
     pub(super) fn new(own: NodeId, nonce: u64) -> Self {
-        Self {
-            own,
-            nonce,
-            started_us: 0,
-            now_us: 0,
-            map: None,
-            changed_version: 0,
-            changed_us: 0,
-            removal_expiry_us: 0,
-            acceptors_expiry_us: 0,
-            supported_us: BTreeMap::new(),
-            overdue_version: 0,
-            next_overdue_version: 0,
-            next_overdue_us: 0,
-            applied_version: 0,
-            confirmed_us: None,
-            end_us: 0,
-            waiters: Vec::new(),
-        }
+        Self { own, nonce, ..Self::default() }
     }
 
     pub(super) fn end_us(&self) -> u64 {

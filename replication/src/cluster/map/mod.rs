@@ -78,7 +78,7 @@ pub struct ClusterMap {
     /// All databases, by name.
     pub databases: BTreeMap<String, Database>,
     /// All replication groups.
-    #[serde(with = "group_ids::keys")]
+    #[serde(with = "group_ids")]
     pub groups: BTreeMap<GroupId, GroupPlan>,
     /// The server's users and settings, after [`USERS_HEADER`]. The bytes contain password hashes,
     /// and must not be displayed.
@@ -180,10 +180,10 @@ pub struct SlotMove {
     /// The slots that move.
     pub slots: SlotSet,
     /// The group that owns the slots until the move ends.
-    #[serde(with = "group_ids")]
+    #[serde(with = "group_ids::GroupIdField")]
     pub from: GroupId,
     /// The group that receives the slots.
-    #[serde(with = "group_ids")]
+    #[serde(with = "group_ids::GroupIdField")]
     pub to: GroupId,
     /// How hard the groups try to complete the move.
     pub intent: MoveIntent,

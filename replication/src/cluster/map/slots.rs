@@ -166,7 +166,7 @@ pub struct SlotTable(
 struct Run {
     first: u16,
     last: u16,
-    #[serde(with = "group_ids")]
+    #[serde(with = "group_ids::GroupIdField")]
     group: GroupId,
 }
 
