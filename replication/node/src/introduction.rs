@@ -20,9 +20,8 @@ use crate::logins::Attempt;
 use crate::platform::clock::Randomness;
 use crate::platform::net;
 use crate::sync::lock;
-use crate::transport::NO_NODE;
 use crate::transport::link::Error;
-use crate::transport::{Security, calls};
+use crate::transport::{NO_NODE, Security, calls};
 use crate::{NodeOptions, PasswordSource};
 
 /// The timeout of a call that the other node answers without changing anything, such as `Look`.

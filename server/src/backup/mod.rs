@@ -110,8 +110,7 @@ fn open_archiver<'a>(
         let is_required = login.password.is_some() || !core.users.is_open_without_requirepass();
         (is_required && !core.users.overrides_requirepass()).then_some(login)
     });
-    let mut archiver =
-        backup::archiver_with_login(node, store.group(), &dir, PROGRAM, &target, login)?;
+    let mut archiver = backup::archiver(node, store.group(), &dir, PROGRAM, &target, login)?;
     // A node that takes over may never have seen the target with its volume mounted.
     if lock(&backups.used_url).as_deref() == Some(url) {
         archiver.archive().note_backup()?;

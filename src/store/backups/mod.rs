@@ -260,7 +260,8 @@ pub(crate) fn open_archiver(
 
         let host = replica.real_host().map_err(|error| Error::InvalidInput(error.to_string()))?;
         let node = host.node();
-        return archiver(Some(node), host.group(), node.dir(), REPLICATED, target);
+        let no_login = Box::new(|| None);
+        return archiver(Some(node), host.group(), node.dir(), REPLICATED, target, no_login);
     }
 
     let archive = target.archive_of(Arc::clone(disk), dir, None, GroupId::FIRST)?;

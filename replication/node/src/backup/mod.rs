@@ -85,28 +85,13 @@ pub fn replaying(machine: Box<dyn Application>) -> Box<dyn StateMachine> {
 }
 
 /// Returns an archiver for a group of `node`, or for the local group in `dir` if there is no node.
+/// The backups of a local group also keep the present result of `login`.
 ///
 /// # Errors
 ///
 /// [`Error::Unavailable`] on a witness or a fenced node, or if the disk fails.
 #[doc(hidden)]
 pub fn archiver(
-    node: Option<&Node>,
-    group: &GroupHandle,
-    dir: &Path,
-    program: &'static str,
-    target: &Target,
-) -> Result<Archiver> {
-    archiver_with_login(node, group, dir, program, target, Box::new(|| None))
-}
-
-/// Like [`archiver`]. The backups of a local group also keep the present result of `login`.
-///
-/// # Errors
-///
-/// As for [`archiver`].
-#[doc(hidden)]
-pub fn archiver_with_login(
     node: Option<&Node>,
     group: &GroupHandle,
     dir: &Path,

@@ -31,8 +31,7 @@ use crate::introduction::{ADMISSION_TIMEOUT, Caller, LOOK_TIMEOUT};
 use crate::platform::clock::{self, Instant, Randomness};
 use crate::platform::task::JoinSet;
 use crate::sync::lock;
-use crate::transport::NO_NODE;
-use crate::transport::{Greeter, Greeting, link};
+use crate::transport::{Greeter, Greeting, NO_NODE, link};
 use crate::{ClusterId, NodeId, NodeInfo};
 
 /// The pause between rounds of calls. It is short at first, when the other nodes are starting too.

@@ -145,12 +145,11 @@ impl Layout {
         let groups = [(GroupId::FIRST.0, SlotSet::all())].into();
         let database = DatabaseLayout { copies: 1, groups, ..DatabaseLayout::default() };
         let databases = [(DEFAULT_DATABASE.to_owned(), database)].into();
-        let last_group = GroupId::FIRST.0;
         Layout {
             cluster_version: ClusterVersion::NEWEST,
             cluster: None,
             databases,
-            last_group,
+            last_group: GroupId::FIRST.0,
             users: Vec::new(),
             share: None,
             login: None,
@@ -170,15 +169,12 @@ impl Layout {
             };
             (name.clone(), layout)
         });
-        let cluster = Some(map.cluster.0);
-        let users = map.users.clone();
-        let last_group = map.last_group;
         Layout {
             cluster_version: map.formats.required,
-            cluster,
+            cluster: Some(map.cluster.0),
             databases: databases.collect(),
-            last_group,
-            users,
+            last_group: map.last_group,
+            users: map.users.clone(),
             share: None,
             login: None,
         }

@@ -65,11 +65,6 @@ impl<T> Sender<T> {
         self.queue.try_send(message).inspect(|()| self.notify())
     }
 
-    /// Whether no message is waiting.
-    pub fn is_empty(&self) -> bool {
-        self.queue.is_empty()
-    }
-
     fn notify(&self) {
         if let Some(changed) = &self.changed {
             changed.notify_waiters();

@@ -14,9 +14,8 @@ use std::time::Duration;
 use strandline_replication::group::{NodeId, NodeInfo};
 
 use super::link::{Error, Identity, Link, io_error};
-use super::{Security, Stripe};
+use super::{NO_NODE, Security, Stripe};
 use crate::platform::net::TcpStream;
-use crate::transport::NO_NODE;
 
 /// The timeout for connecting. It allows for several lost packets.
 const CONNECT_MAX: Duration = Duration::from_secs(3);

@@ -115,14 +115,9 @@ pub(crate) struct Mailbox {
 }
 
 impl Mailbox {
-    /// Sends a request. If the thread has ended, the request is dropped with its reply channel,
-    /// which wakes the caller.
-    pub(crate) fn send(&self, request: Request) {
-        self.try_send(request);
-    }
-
-    /// Like [`send`](Self::send), but returns a request that can no longer be delivered.
-    fn try_send(&self, request: Request) -> Option<Request> {
+    /// Sends a request, or returns it if the thread has ended. Dropping it then closes its reply
+    /// channel, which wakes the caller.
+    pub(crate) fn send(&self, request: Request) -> Option<Request> {
         let is_routine = matches!(&request, Request::Step(input) | Request::Received(input, _) if is_routine(input));
         if let Err(SendError(unsent)) = self.requests.send(request) {
             return Some(unsent);
@@ -147,7 +142,7 @@ impl Mailbox {
     /// the input if the replica has ended.
     pub(crate) fn step_here(&self, input: Input) -> Option<Request> {
         let Some(mut guard) = self.try_lock_brief(&input) else {
-            return self.try_send(Request::Step(input));
+            return self.send(Request::Step(input));
         };
         guard.run(|driver| driver.brief_pass(input));
         None
@@ -204,7 +199,7 @@ impl Mailbox {
             self.queries.fetch_sub(1, Ordering::Relaxed);
             return Err(Refusal::Overloaded);
         }
-        self.try_send(Request::Query(query)).map_or(Ok(()), |_| Err(Refusal::Closed))
+        self.send(Request::Query(query)).map_or(Ok(()), |_| Err(Refusal::Closed))
     }
 }
 

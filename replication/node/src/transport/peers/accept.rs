@@ -23,10 +23,9 @@ use super::{Direction, EXHAUSTED_PAUSE, LinkId, PeerEvent, Security, Transport, 
 use crate::platform::net::{Port, TcpStream};
 use crate::platform::task;
 use crate::sync::lock;
-use crate::transport::Frame;
-use crate::transport::NO_NODE;
 use crate::transport::calls::{self, Greeter};
 use crate::transport::link::{self, Identity, Link};
+use crate::transport::{Frame, NO_NODE};
 
 /// The most pending handshakes. A new connection closes the oldest one of the address that has the
 /// most, so a flood from one machine does not interrupt the handshake of a node on another.

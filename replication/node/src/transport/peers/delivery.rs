@@ -16,12 +16,10 @@ const WAITING_LEN_MAX: usize = 256 << 20;
 
 /// Delivers the frames of one connection to a callback.
 ///
-/// Waiting frames are still delivered after this value is dropped, because they can include the
+/// Waiting frames are still delivered after the caller drops this, because they can include the
 /// last replies of a node that has stopped. The callback is dropped after its last call, so it can
 /// own a guard that reports the end of the connection.
-pub(super) struct Delivery(Arc<Shared>);
-
-struct Shared {
+pub(super) struct Delivery {
     deliver: Box<dyn Fn(Frame) + Send + Sync>,
     waiting: Mutex<Waiting>,
 }
@@ -35,20 +33,19 @@ struct Waiting {
 }
 
 impl Delivery {
-    pub(super) fn new(deliver: impl Fn(Frame) + Send + Sync + 'static) -> Self {
-        let deliver = Box::new(deliver);
-        Self(Arc::new(Shared { deliver, waiting: Mutex::default() }))
+    pub(super) fn new(deliver: impl Fn(Frame) + Send + Sync + 'static) -> Arc<Self> {
+        Arc::new(Self { deliver: Box::new(deliver), waiting: Mutex::default() })
     }
 
     /// Delivers a frame, now or later. It must be called on a runtime.
-    pub(super) fn push(&self, frame: Frame) {
-        let mut waiting = lock(&self.0.waiting);
+    pub(super) fn push(self: &Arc<Self>, frame: Frame) {
+        let mut waiting = lock(&self.waiting);
         assert!(waiting.is_draining || waiting.len == 0, "no thread delivers the waiting frames");
         // Only a frame of several megabytes arrives with `leading` buffers.
         let is_next = !waiting.is_draining && frame.leading().is_empty();
         if is_next || frame.kind.is_urgent() {
             drop(waiting);
-            return (self.0.deliver)(frame);
+            return (self.deliver)(frame);
         }
         if waiting.len >= WAITING_LEN_MAX {
             return;
@@ -57,13 +54,11 @@ impl Delivery {
         waiting.len += frame.cost();
         waiting.frames.push_back(frame);
         if !std::mem::replace(&mut waiting.is_draining, true) {
-            let shared = self.0.clone();
+            let shared = self.clone();
             task::spawn_blocking(move || shared.drain());
         }
     }
-}
 
-impl Shared {
     fn drain(&self) {
         while let Some(frame) = self.next() {
             (self.deliver)(frame.into_contiguous());
