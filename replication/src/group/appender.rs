@@ -68,7 +68,7 @@ struct Offer {
 }
 
 /// The writes of one member that are not in the log yet.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Unlogged {
     /// Proposals that cannot be appended yet, in their order. They wait for a membership change to
     /// end, for the log to accept more entries, or for earlier proposals to be applied before the
@@ -77,7 +77,7 @@ pub(super) struct Unlogged {
     /// The executor's rounds that wait for a membership change to end, for the log to accept more
     /// entries, or for the fragments of an earlier round.
     rounds: VecDeque<Round>,
-    fragmenter: Fragmenter,
+    pub(super) fragmenter: Fragmenter,
     /// The bytes that the current step has appended.
     appended_len: usize,
     /// The keyspaces of the machine, and the term in which this leader last proposed the missing ones.
@@ -89,15 +89,7 @@ pub(super) struct Unlogged {
 
 impl Unlogged {
     pub(super) fn new(keyspaces: Vec<String>, fragment_len: u32) -> Self {
-        Self {
-            held: Vec::new(),
-            rounds: VecDeque::new(),
-            fragmenter: Fragmenter::new(fragment_len),
-            appended_len: 0,
-            keyspaces,
-            keyspaces_term: 0,
-            triggered_term: None,
-        }
+        Self { keyspaces, fragmenter: Fragmenter::new(fragment_len), ..Self::default() }
     }
 
     pub(super) fn begin_step(&mut self) {
@@ -116,15 +108,6 @@ impl Unlogged {
     /// Whether a proposal or a round cannot be appended yet.
     pub(super) fn has_held(&self) -> bool {
         !self.held.is_empty() || !self.rounds.is_empty()
-    }
-
-    pub(super) fn fragmenter(&self) -> &Fragmenter {
-        &self.fragmenter
-    }
-
-    /// See [`Fragmenter::is_progressing`].
-    pub(super) fn is_fragmenting(&mut self, replica: &RaftReplica, now_us: u64) -> bool {
-        self.fragmenter.is_progressing(replica, now_us)
     }
 
     /// Whether this node leads, and passes all proposals to its executor.

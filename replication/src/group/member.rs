@@ -55,7 +55,7 @@ pub struct GroupMember {
     standing: Standing,
     clock: GroupClock,
     throttle: GroupThrottle,
-    tick_us: u64,
+    timing: Timing,
     now: Now,
     heartbeats: HeartbeatDelays,
     unlogged: Unlogged,
@@ -74,22 +74,18 @@ impl GroupMember {
     pub fn open(
         disk: Arc<dyn Disk>,
         dir: &Path,
-        mut options: Options,
+        options: Options,
         config: GroupConfig,
         machine: Box<dyn Application>,
     ) -> Result<Self> {
-        options.prefers_snapshots |= machine.may_refuse_old_commands();
         let keyspaces = machine.keyspaces().iter().map(|(name, _)| (*name).to_owned()).collect();
         let shared = Arc::new(Shared::default());
         let machine = Box::new(GroupMachine::new(machine, shared.clone()));
 
-        let election_us = config.tick_us * u64::from(options.election_ticks);
-        let election_ticks = options.election_ticks.into();
         let seed = options.seed;
         let group_id = options.db.group;
-        let timing = Timing { tick_us: config.tick_us, election_ticks };
-        let mode = ModeLayer::new(options.db.group, timing);
-        let reconciler = Reconciler::new(options.db.group);
+        let timing =
+            Timing { tick_us: config.tick_us, election_ticks: options.election_ticks.into() };
         let needs_map = options.starts_dormant;
         let unlogged = Unlogged::new(keyspaces, options.fragment_len);
 
@@ -99,7 +95,7 @@ impl GroupMember {
         replica.set_commit_gate(needs_map.then(CommitGate::default));
 
         let health = shared.execution().and_then(|execution| execution.health());
-        let mut takeover = health.map(|health| Takeover::new(Arc::clone(health), election_us));
+        let mut takeover = health.map(|health| Takeover::new(Arc::clone(health)));
 
         let status = replica.status();
         if let Some(takeover) = &mut takeover {
@@ -107,8 +103,8 @@ impl GroupMember {
         }
         let seeds = [seed, status.id.0, replica.hard_state().open_count];
         let mut group = Self {
-            forwarding: Forwarding::new(shared.registry.clone(), election_us, seeds),
-            leadership: Leadership::new(group_id, &config, election_ticks, takeover),
+            forwarding: Forwarding::new(shared.registry.clone(), seeds),
+            leadership: Leadership::new(group_id, &config, takeover),
             waiting: Waiting::default(),
             node: NodeFacts::default(),
             clock: GroupClock::new(shared.time().clone()),
@@ -117,13 +113,13 @@ impl GroupMember {
             nodes: Arc::new(config.nodes),
             map: None,
             suspected: BTreeSet::new(),
-            mode,
-            reconciler,
+            mode: ModeLayer::new(group_id),
+            reconciler: Reconciler::new(group_id),
             broadcasts: Broadcasts::default(),
             notices: Notices::default(),
             standing: Standing::new(status.role, status.term, status.leader),
             throttle: GroupThrottle::default(),
-            tick_us: config.tick_us,
+            timing,
             now: Now::default(),
             heartbeats: HeartbeatDelays::default(),
             unlogged,
@@ -133,7 +129,7 @@ impl GroupMember {
         };
 
         group.appender().follow_role();
-        group.forwarding.lead(group.standing.led_term());
+        group.forwarding.received.lead(group.standing.led_term());
         Ok(group)
     }
 
@@ -212,17 +208,15 @@ impl GroupMember {
             }
             Input::NotSent(id) => self.forwarding.refuse_unsent(id),
             Input::Disconnected(peer) | Input::Interrupted(peer) => {
+                let is_gone = matches!(input, Input::Disconnected(_));
                 self.forget_clients(peer);
-                if let (Input::Disconnected(_), Some(takeover)) =
-                    (&input, &self.leadership.takeover)
-                {
+                if is_gone && let Some(takeover) = &self.leadership.takeover {
                     takeover.forget(peer);
                 }
-                self.forwarding.hurry(now_us, |leader| leader == peer);
+                self.forwarding.hurry(self.timing.election_us(), now_us, |leader| leader == peer);
                 self.forwarding.note_outage(peer, now_us);
-                let is_gone =
-                    matches!(input, Input::Disconnected(_)) && self.standing.leader == Some(peer);
-                if is_gone && let Some(leader) = self.replica.leader() {
+                let is_leader_gone = is_gone && self.standing.leader == Some(peer);
+                if is_leader_gone && let Some(leader) = self.replica.leader() {
                     // The leader's process has probably ended, so a longer timeout would only delay
                     // the election.
                     self.heartbeats = HeartbeatDelays::default();
@@ -239,7 +233,9 @@ impl GroupMember {
             Input::Congested(_) => {}
 
             Input::Resign => self.leadership.handover.resign(),
-            Input::Stop => self.leadership.handover.stop(self.is_leader(), now_us),
+            Input::Stop => {
+                self.leadership.handover.stop(self.is_leader(), self.timing.election_us(), now_us);
+            }
             Input::Applied(applied) => self.step_replica(Event::Applied(applied), effects),
             Input::Replica(event) => self.step_replica(event, effects),
         }
@@ -285,20 +281,12 @@ impl GroupMember {
     }
 
     fn adapt_timeouts(&mut self) {
-        let Self { replica, node, tick_us, .. } = self;
+        let Self { replica, node, timing, heartbeats, .. } = self;
         let now_us = self.now.steady_us;
         let transfer_us = self.leadership.transfer_us(now_us);
-        let ticks = self.heartbeats.adapt_timeout(
-            replica,
-            &node.round_trips,
-            transfer_us,
-            *tick_us,
-            now_us,
-        );
-
-        self.mode.set_election_ticks(ticks);
-        self.forwarding.set_election_us(ticks * self.tick_us);
-        self.leadership.set_election_timeout(ticks, self.tick_us);
+        let round_trips = &node.round_trips;
+        timing.election_ticks =
+            heartbeats.adapt_timeout(replica, round_trips, transfer_us, timing.tick_us, now_us);
     }
 
     /// Whether the replica on `node` leads this one, or follows it.
@@ -338,7 +326,7 @@ impl GroupMember {
     /// The replication mode, this node's place on the route, and the lag on each hop.
     /// [`ModeStatus::bytes_sent`] is left for the driver to fill in.
     pub fn mode_status(&self) -> ModeStatus {
-        self.mode.status(&self.replica)
+        self.mode.status(&self.replica, self.timing)
     }
 
     /// Whether this node is the leader.
@@ -359,14 +347,14 @@ impl GroupMember {
     /// Whether any proposal in this node's log or executor still waits for its outcome.
     pub fn has_pending_proposals(&self) -> bool {
         self.has_logged_proposals()
-            || self.unlogged.fragmenter().len() > 0
+            || self.unlogged.fragmenter.len() > 0
             || self.forwarding.has_completions()
             || self.execution().is_some_and(|execution| execution.has_unfinished())
     }
 
     /// Whether this leader has yet to complete or to discard the fragments of a large entry.
     pub fn is_logging_fragments(&self) -> bool {
-        !self.unlogged.fragmenter().is_idle()
+        !self.unlogged.fragmenter.is_idle()
     }
 
     /// Whether a proposal that this node has sent to the leader still waits for its outcome.
@@ -478,7 +466,7 @@ impl GroupMember {
 
     fn tick(&mut self, effects: &mut Effects) {
         let steady_us = self.now.steady_us;
-        self.mode.tick(&mut self.replica, effects);
+        self.mode.tick(&mut self.replica, self.timing, effects);
         self.throttle.tick(&self.replica, steady_us, effects);
 
         self.forwarding.expire(self.standing.term, self.standing.leader.is_some(), steady_us);
@@ -528,8 +516,9 @@ impl GroupMember {
             review,
             disk: self.waiting.disk(),
             store_us: self.waiting.store_us(),
+            election_ticks: self.timing.election_ticks,
             is_transferring: self.replica.is_transferring(),
-            has_too_many_forwarders: self.forwarding.is_full(),
+            has_too_many_forwarders: self.forwarding.received.is_full(),
             is_executor_busy,
             is_executor_stuck,
         };
@@ -558,7 +547,7 @@ impl GroupMember {
         let has_successor =
             |takeover: &Takeover| takeover.has_successor(&self.replica.status(), is_wanted);
         let is_abandoned_now = takeover.has_stalled(round, now_us, has_successor)
-            && !self.unlogged.fragmenter().has_source(Source::Executor)
+            && !self.unlogged.fragmenter.has_source(Source::Executor)
             && round.is_some_and(|round| execution.abandon(round.serial));
         if is_abandoned_now {
             self.unlogged.bypass_executor();
@@ -569,7 +558,8 @@ impl GroupMember {
 
         let is_stalled = is_abandoned_now || round.is_some_and(|round| round.is_abandoned);
         if takeover.tick(is_stalled, now_us) {
-            takeover.give_way(&self.replica.status(), is_wanted, now_us, effects);
+            let election_us = self.timing.election_us();
+            takeover.give_way(&self.replica.status(), is_wanted, election_us, now_us, effects);
         }
     }
 
@@ -586,7 +576,7 @@ impl GroupMember {
             && now_us < self.forwarding.last_arrival_us(self.standing.term);
         let facts = waiting::Facts {
             is_executing: self.execution().is_some_and(|execution| execution.check_busy(now_us)),
-            is_fragmenting: self.unlogged.is_fragmenting(&self.replica, now_us),
+            is_fragmenting: self.unlogged.fragmenter.is_progressing(&self.replica, now_us),
             has_forwarded,
             is_in_transit: is_reply_queued || is_sending,
             has_held: self.unlogged.has_held(),
@@ -598,7 +588,7 @@ impl GroupMember {
 
         let verdict = self.waiting.tick(&facts, &self.shared.delays, now_us, effects);
         if verdict.postpones_forwards {
-            self.forwarding.postpone(self.standing.term, now_us);
+            self.forwarding.postpone(self.standing.term, self.timing.election_us(), now_us);
         }
         if verdict.refuses_unlogged {
             self.appender().refuse_held(&Refusal::Overloaded);
@@ -615,7 +605,7 @@ impl GroupMember {
 
     fn note_busy(&self) {
         self.shared.delays.note(Delay::Busy, self.now.steady_us);
-        self.forwarding.postpone(self.standing.term, self.now.steady_us);
+        self.forwarding.postpone(self.standing.term, self.timing.election_us(), self.now.steady_us);
     }
 
     fn duties(&self) -> Duties {
@@ -635,7 +625,8 @@ impl GroupMember {
 
     fn check_departure(&mut self) {
         if let Some(map) = &self.map {
-            self.leadership.handover.check_departure(map, self.nodes.own, &self.replica);
+            let group = self.reconciler.group();
+            self.leadership.handover.check_departure(map, group, self.nodes.own, &self.replica);
         }
     }
 
@@ -662,6 +653,7 @@ impl GroupMember {
         match self.leadership.handover.check_link(
             self.standing.led_term(),
             successor.is_some(),
+            self.timing.election_us(),
             self.now.steady_us,
         ) {
             None => {}
@@ -744,7 +736,7 @@ impl GroupMember {
         self.heartbeats.role_changed();
         self.clock.role_changed();
         self.appender().follow_role();
-        self.forwarding.lead(standing.led_term());
+        self.forwarding.received.lead(standing.led_term());
         self.mode.role_changed(&self.replica);
         if let Some(takeover) = &mut self.leadership.takeover {
             takeover.role_changed(standing.role, self.now.steady_us);
@@ -752,7 +744,8 @@ impl GroupMember {
 
         let Some(new) = standing.leader else { return };
         self.leadership.preference.note_leader(new, standing.term);
-        self.forwarding.hurry(self.now.steady_us, |leader| leader != new);
+        self.forwarding
+            .hurry(self.timing.election_us(), self.now.steady_us, |leader| leader != new);
         if canary!("group/forward-resent") {
             for proposal in self.forwarding.take_for_resending(new) {
                 self.unlogged.hold(proposal);
@@ -789,19 +782,15 @@ impl GroupMember {
 
             PeerMessage::Forward { id, number, term, format, entries } => {
                 self.notices.note_client(from, self.now.steady_us);
-                if self.forwarding.admit(from, number, term) {
+                if self.forwarding.received.admit(from, number, term) {
                     let waiter = self.forwarding.waiter(from, id, format);
                     self.appender().propose([Proposal { entries, waiter }], Some(term), effects);
                 }
             }
             PeerMessage::ForwardQuery { term, incarnation, forwards } => {
-                self.forwarding.answer(
-                    self.nodes.own,
-                    (from, incarnation),
-                    term,
-                    &forwards,
-                    effects,
-                );
+                let received = &mut self.forwarding.received;
+                let replies = received.answer(self.nodes.own, (from, incarnation), term, &forwards);
+                effects.messages.extend(replies.into_iter().map(|reply| (from, reply)));
             }
             PeerMessage::ForwardReply { id, executed, last, failure, replies } => {
                 self.forwarding.receive_reply(id, executed, last, failure, replies);
@@ -919,7 +908,7 @@ impl GroupMember {
             // lets through must not be acknowledged if that set is too small.
             self.shared.registry.set_too_few_in_sync(self.mode.check_in_sync().is_err());
             self.shared.registry.set_needs_leaders_reply(self.mode.needs_leaders_reply());
-            self.mode.review(&mut self.replica, effects);
+            self.mode.review(&mut self.replica, self.timing, effects);
             self.nodes = Arc::new(self.nodes.after(&map));
             self.map = Some(map);
         }

@@ -260,7 +260,7 @@ struct Reading {
 }
 
 /// One member's part in keeping the group's time.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct GroupClock {
     published: Arc<GroupTime>,
     published_us: u64,
@@ -277,16 +277,7 @@ pub(super) struct GroupClock {
 
 impl GroupClock {
     pub(super) fn new(published: Arc<GroupTime>) -> Self {
-        Self {
-            published,
-            published_us: 0,
-            offset_us: None,
-            is_agreed: false,
-            spread: None,
-            readings: BTreeMap::new(),
-            asked_us: None,
-            undecided_since_us: None,
-        }
+        Self { published, ..Self::default() }
     }
 
     pub(super) fn is_guessed(&self) -> bool {

@@ -41,12 +41,6 @@ pub trait Application: Send {
         &[]
     }
 
-    /// Whether `apply` may reject the oldest commands in the log. If so, a new replica [starts from
-    /// a snapshot](crate::Options::prefers_snapshots) instead of replaying the log.
-    fn may_refuse_old_commands(&self) -> bool {
-        false
-    }
-
     /// Returns a function that tells whether a command may add data. Such commands are refused
     /// while the disk is full. By default that applies to all, so implement this if commands delete
     /// data.

@@ -25,10 +25,8 @@ const STOP_TIMEOUT_US_MIN: u64 = 500_000;
 /// tests the connection to the new one. The other bits count the checks.
 const LINK_CHECK_TOKEN: u64 = 1 << 61;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::group) struct Handover {
-    group: GroupId,
-    election_us: u64,
     /// Whether the node is about to stop.
     has_resigned: bool,
     /// Whether the member has therefore started a transfer since it last was no leader.
@@ -87,27 +85,6 @@ pub(in crate::group) enum LinkCheck {
 }
 
 impl Handover {
-    pub(in crate::group) fn new(group: GroupId, election_us: u64) -> Self {
-        Self {
-            group,
-            election_us,
-            has_resigned: false,
-            is_handing_over: false,
-            tried: BTreeSet::new(),
-            stop: None,
-            is_next_to_leave: false,
-            is_node_leaving: false,
-            has_led: false,
-            transferred_in: 0,
-            link_checks: 0,
-            checked_at_us: None,
-        }
-    }
-
-    pub(in crate::group) fn set_election_us(&mut self, election_us: u64) {
-        self.election_us = election_us;
-    }
-
     /// Notes that the node is about to stop.
     pub(in crate::group) fn resign(&mut self) {
         self.has_resigned = true;
@@ -138,12 +115,12 @@ impl Handover {
     }
 
     /// Starts the shutdown, unless it has started.
-    pub(in crate::group) fn stop(&mut self, is_leader: bool, now_us: u64) {
+    pub(in crate::group) fn stop(&mut self, is_leader: bool, election_us: u64, now_us: u64) {
         // Followers keep forwarding until they hear of the new leader. A former leader stays to
         // refuse those writes, because their outcome would otherwise be unknown for a while.
-        let linger_us = if is_leader { 2 * self.election_us / 3 } else { 0 };
+        let linger_us = if is_leader { 2 * election_us / 3 } else { 0 };
         self.stop.get_or_insert(Stop {
-            deadline_us: now_us + STOP_TIMEOUT_US_MIN.max(2 * self.election_us),
+            deadline_us: now_us + STOP_TIMEOUT_US_MIN.max(2 * election_us),
             linger_us,
             idle_since_us: None,
             has_asked_successor: false,
@@ -184,10 +161,11 @@ impl Handover {
     pub(in crate::group) fn check_departure(
         &mut self,
         map: &ClusterMap,
+        group: GroupId,
         own: NodeId,
         replica: &RaftReplica,
     ) {
-        let plan = map.groups.get(&self.group).filter(|plan| plan.placement_on(own).is_none());
+        let plan = map.groups.get(&group).filter(|plan| plan.placement_on(own).is_none());
         self.is_next_to_leave = plan.is_some_and(|plan| {
             let membership = replica.status().membership;
             let votes = |id| membership.get(id).is_some_and(|member| member.role.votes());
@@ -227,6 +205,7 @@ impl Handover {
         &mut self,
         led_term: Option<u64>,
         follows: bool,
+        election_us: u64,
         now_us: u64,
     ) -> Option<LinkCheck> {
         self.is_handing_over &= led_term.is_some();
@@ -243,7 +222,7 @@ impl Handover {
             self.checked_at_us = Some(now_us);
             return Some(LinkCheck::Start(LINK_CHECK_TOKEN | self.link_checks));
         };
-        (now_us >= checked_at_us + self.election_us).then_some(LinkCheck::Overdue)
+        (now_us >= checked_at_us + election_us).then_some(LinkCheck::Overdue)
     }
 
     /// Returns whether the connection must be replaced after [`LinkCheck::Overdue`]. That happens

@@ -48,12 +48,8 @@ struct PeerWaits(BTreeMap<NodeId, Vec<(u64, u64)>>);
 
 impl PeerWaits {
     fn note(&mut self, peer: NodeId, waited_us: u64, now_us: u64) {
-        self.note_for(
-            peer,
-            waited_us,
-            waited_us.saturating_mul(MEMORY_RATIO).min(MEMORY_US_MAX),
-            now_us,
-        );
+        let memory_us = waited_us.saturating_mul(MEMORY_RATIO).min(MEMORY_US_MAX);
+        self.note_for(peer, waited_us, memory_us, now_us);
     }
 
     fn note_for(&mut self, peer: NodeId, waited_us: u64, memory_us: u64, now_us: u64) {
@@ -72,7 +68,7 @@ impl PeerWaits {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::group) struct Health {
     tick_us: u64,
     disk_stall_us_max: u64,
@@ -93,12 +89,7 @@ impl Health {
             tick_us: config.tick_us,
             disk_stall_us_max: config.disk_stall_us_max,
             memory_free_min: config.memory_free_min,
-            disk_waits: PeerWaits::default(),
-            store_waits: PeerWaits::default(),
-            unheard_since_us: None,
-            lacks_space: false,
-            lacked_space: false,
-            last_transfer_us: None,
+            ..Self::default()
         }
     }
 

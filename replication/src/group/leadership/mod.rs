@@ -60,6 +60,7 @@ pub(super) struct Facts<'a> {
     pub(super) disk: Wait,
     /// The microseconds that writes wait for its store.
     pub(super) store_us: u64,
+    pub(super) election_ticks: u64,
     pub(super) is_transferring: bool,
     pub(super) has_too_many_forwarders: bool,
     /// Whether a slow command is running, which a transfer would discard.
@@ -82,27 +83,14 @@ pub(super) struct Leadership {
 }
 
 impl Leadership {
-    pub(super) fn new(
-        group: GroupId,
-        config: &GroupConfig,
-        election_ticks: u64,
-        takeover: Option<Takeover>,
-    ) -> Self {
+    pub(super) fn new(group: GroupId, config: &GroupConfig, takeover: Option<Takeover>) -> Self {
         Self {
-            handover: Handover::new(group, election_ticks * config.tick_us),
+            handover: Handover::default(),
             health: Health::new(config),
-            preference: Preference::new(group, election_ticks),
+            preference: Preference::new(group),
             takeover,
             requested: None,
             target: None,
-        }
-    }
-
-    pub(super) fn set_election_timeout(&mut self, ticks: u64, tick_us: u64) {
-        self.handover.set_election_us(ticks * tick_us);
-        self.preference.set_election_ticks(ticks);
-        if let Some(takeover) = &mut self.takeover {
-            takeover.set_election_us(ticks * tick_us);
         }
     }
 

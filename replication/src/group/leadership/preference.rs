@@ -32,7 +32,6 @@ const PREFERENCE_DOUBLINGS_MAX: u32 = 5;
 #[derive(Debug)]
 pub(in crate::group) struct Preference {
     group: GroupId,
-    election_ticks: u64,
     ticks: u64,
     attempts: Attempts,
     /// After a manual transfer, the preferred leader at that time and the operator's choice.
@@ -56,10 +55,9 @@ struct Attempts {
 }
 
 impl Preference {
-    pub(super) fn new(group: GroupId, election_ticks: u64) -> Self {
+    pub(super) fn new(group: GroupId) -> Self {
         Self {
             group,
-            election_ticks,
             ticks: 0,
             attempts: Attempts::default(),
             manual_transfer: None,
@@ -67,10 +65,6 @@ impl Preference {
             advice: LeaderAdvice::default(),
             failures: Failures::default(),
         }
-    }
-
-    pub(super) fn set_election_ticks(&mut self, ticks: u64) {
-        self.election_ticks = ticks;
     }
 
     pub(in crate::group) fn set_advice(&mut self, advice: LeaderAdvice) {
@@ -160,7 +154,7 @@ impl Preference {
         facts: &Facts<'_>,
         is_unfit: impl Fn(NodeId) -> bool,
     ) -> Option<(ReplicaId, Reason)> {
-        let Facts { status, suspected, .. } = *facts;
+        let Facts { status, suspected, election_ticks, .. } = *facts;
         let map = facts.map?;
         let plan = &map.groups[&self.group];
         // Forget a resignation if the map prefers another node by now. The sender may simply have
@@ -191,7 +185,7 @@ impl Preference {
             && status.last.0 <= NEW_GROUP_ENTRIES_MAX;
         let timeouts = if is_new { *early_transfers } else { PREFERENCE_TIMEOUTS << *transfers };
         let is_due =
-            self.ticks - *since >= timeouts * self.election_ticks && self.manual_transfer.is_none();
+            self.ticks - *since >= timeouts * election_ticks && self.manual_transfer.is_none();
         if !is_due || !is_map_current {
             return None;
         }

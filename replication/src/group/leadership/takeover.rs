@@ -188,10 +188,9 @@ pub(in crate::group) struct RunningRound {
 }
 
 /// The member's side of an [`ExecutorHealth`]. It only decides, and the member acts.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::group) struct Takeover {
     health: Arc<ExecutorHealth>,
-    election_us: u64,
     /// The last sign of progress of the running round.
     last_progress: Option<Progress>,
     last_tick_us: u64,
@@ -219,25 +218,8 @@ struct Progress {
 }
 
 impl Takeover {
-    pub(in crate::group) fn new(health: Arc<ExecutorHealth>, election_us: u64) -> Self {
-        Self {
-            health,
-            election_us,
-            last_progress: None,
-            last_tick_us: 0,
-            longest_pause_us: 0,
-            longest_pause_at_us: 0,
-            announced: None,
-            leads_since_us: None,
-            successor: None,
-            transfer: None,
-            passed_over: BTreeMap::new(),
-            refusal: None,
-        }
-    }
-
-    pub(in crate::group) fn set_election_us(&mut self, election_us: u64) {
-        self.election_us = election_us;
+    pub(in crate::group) fn new(health: Arc<ExecutorHealth>) -> Self {
+        Self { health, ..Self::default() }
     }
 
     pub(in crate::group) fn role_changed(&mut self, role: Role, now_us: u64) {
@@ -380,6 +362,7 @@ impl Takeover {
         &mut self,
         status: &Status,
         is_wanted: impl Fn(ReplicaId) -> bool,
+        election_us: u64,
         now_us: u64,
         effects: &mut Effects,
     ) {
@@ -397,14 +380,14 @@ impl Takeover {
         let Some(leads_since_us) = self.leads_since_us else { return };
 
         let has_failed = |(_, since_us): &mut (ReplicaId, u64)| {
-            now_us >= *since_us + TRANSFER_ELECTIONS_MAX * self.election_us
+            now_us >= *since_us + TRANSFER_ELECTIONS_MAX * election_us
         };
         if let Some((target, _)) = self.transfer.take_if(has_failed) {
             self.passed_over.insert(target, now_us + FAILED_TRANSFER_PAUSE_US);
         }
 
         // A new leader has not heard from all peers yet, so it waits for the silent ones too.
-        let is_new = now_us < leads_since_us + self.election_us;
+        let is_new = now_us < leads_since_us + election_us;
         let best = self
             .candidates(&records, impairment, status, is_wanted)
             .filter(|peer| peer.is_active || is_new)

@@ -172,7 +172,7 @@ impl PeerMessage {
                     | Body::ReadRequest { .. }
                     | Body::ReadAnswer { .. }
             ),
-            Self::Mode(message) => message.is_urgent(),
+            Self::Mode(ModeMessage::Layout { .. } | ModeMessage::Report { .. }) => true,
             Self::Time(_)
             | Self::Busy
             | Self::SlowDisk(_)

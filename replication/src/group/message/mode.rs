@@ -78,10 +78,6 @@ impl ModeMessage {
         Some((NodeId::hosting(to), PeerMessage::Mode(relay)))
     }
 
-    pub(super) fn is_urgent(&self) -> bool {
-        matches!(self, Self::Layout { .. } | Self::Report { .. })
-    }
-
     /// Whether a decoded message keeps the limits, and encloses only the kind of message it should.
     pub(super) fn is_well_formed(&self) -> bool {
         let is_ack = |RelayedAck { envelope, .. }: &RelayedAck| {

@@ -32,7 +32,6 @@ pub(super) struct Facts<'a> {
     pub(super) status: &'a Status,
     pub(super) plan: &'a GroupPlan,
     pub(super) suspected: &'a BTreeSet<NodeId>,
-    pub(super) has_committed_in_term: bool,
     pub(super) timing: Timing,
 }
 
@@ -138,7 +137,7 @@ impl Leader {
         let view = LeaderView {
             id: status.id,
             term: status.term,
-            committed: facts.has_committed_in_term.then_some(status.committed),
+            committed: status.has_committed_in_term.then_some(status.committed),
             healthy: peers.chain(is_data_voter(status.id).then_some(own)).collect(),
             is_rule_confirmed: self.is_rule_confirmed(facts),
         };

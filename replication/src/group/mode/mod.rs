@@ -49,11 +49,16 @@ pub(super) struct Timing {
     pub(super) election_ticks: u64,
 }
 
+impl Timing {
+    pub(super) fn election_us(self) -> u64 {
+        self.election_ticks * self.tick_us
+    }
+}
+
 /// Sits between a replica and its links, and carries out the group's mode.
 #[derive(Debug)]
 pub(super) struct ModeLayer {
     group: GroupId,
-    timing: Timing,
     ticks: u64,
     /// The group's entry in the newest map that had one, and the version of that map. The version
     /// is [`NO_MAP`] until such a map has arrived.
@@ -72,10 +77,9 @@ pub(super) struct ModeLayer {
 }
 
 impl ModeLayer {
-    pub(super) fn new(group: GroupId, timing: Timing) -> Self {
+    pub(super) fn new(group: GroupId) -> Self {
         Self {
             group,
-            timing,
             ticks: 0,
             plan: GroupPlan::new(Vec::new()),
             map_version: NO_MAP,
@@ -87,10 +91,6 @@ impl ModeLayer {
             hops: Vec::new(),
             requested: None,
         }
-    }
-
-    pub(super) fn set_election_ticks(&mut self, ticks: u64) {
-        self.timing.election_ticks = ticks;
     }
 
     /// Records a newer map. [`review`](Self::review) must follow.
@@ -123,15 +123,25 @@ impl ModeLayer {
     }
 
     /// Measures the members' progress, and reviews the chain and the in-sync set.
-    pub(super) fn tick(&mut self, replica: &mut RaftReplica, effects: &mut Effects) {
+    pub(super) fn tick(
+        &mut self,
+        replica: &mut RaftReplica,
+        timing: Timing,
+        effects: &mut Effects,
+    ) {
         self.ticks += 1;
-        self.review_as_leader(replica, true, effects);
+        self.review_as_leader(replica, timing, true, effects);
     }
 
     /// Reacts to a new map.
-    pub(super) fn review(&mut self, replica: &mut RaftReplica, effects: &mut Effects) {
+    pub(super) fn review(
+        &mut self,
+        replica: &mut RaftReplica,
+        timing: Timing,
+        effects: &mut Effects,
+    ) {
         match self.leader {
-            Some(_) => self.review_as_leader(replica, false, effects),
+            Some(_) => self.review_as_leader(replica, timing, false, effects),
             None if self.map_version == NO_MAP => {}
             // A follower sets the commit gate in advance. The gate names an earlier term, so if
             // this replica is elected, it commits nothing until the map records its term.
@@ -142,6 +152,7 @@ impl ModeLayer {
     fn review_as_leader(
         &mut self,
         replica: &mut RaftReplica,
+        timing: Timing,
         is_tick: bool,
         effects: &mut Effects,
     ) {
@@ -154,15 +165,9 @@ impl ModeLayer {
         if is_tick {
             leader.tick(&status);
         }
-        let facts = Facts {
-            status: &status,
-            plan: &self.plan,
-            suspected: &self.suspected,
-            has_committed_in_term: replica.has_committed_in_term(),
-            timing: self.timing,
-        };
+        let facts = Facts { status: &status, plan: &self.plan, suspected: &self.suspected, timing };
         // Requests and layouts can be lost, so both are repeated.
-        let is_repeat_due = is_tick && self.ticks.is_multiple_of(self.timing.election_ticks);
+        let is_repeat_due = is_tick && self.ticks.is_multiple_of(timing.election_ticks);
 
         let change = leader.review_in_sync(facts).cloned();
         if self.map_version != NO_MAP {
@@ -179,7 +184,7 @@ impl ModeLayer {
         leader.review_chain(facts);
         if is_repeat_due || leader.chain.members() != before {
             let layout =
-                ModeMessage::Layout { term: status.term, hops: leader.hops(&status, self.timing) };
+                ModeMessage::Layout { term: status.term, hops: leader.hops(&status, timing) };
             let nodes = other_nodes(&status, &self.plan).into_iter();
             effects.messages.extend(nodes.map(|to| (to, PeerMessage::Mode(layout.clone()))));
         }
@@ -282,10 +287,10 @@ impl ModeLayer {
         self.plan.commit == CommitRule::All && self.plan.min_in_sync > 2 - u8::from(has_witness)
     }
 
-    pub(super) fn status(&self, replica: &RaftReplica) -> ModeStatus {
+    pub(super) fn status(&self, replica: &RaftReplica, timing: Timing) -> ModeStatus {
         let own = NodeId::hosting(replica.id());
         let hops = match &self.leader {
-            Some(leader) => leader.hops(&replica.status(), self.timing),
+            Some(leader) => leader.hops(&replica.status(), timing),
             None => self.hops.clone(),
         };
         ModeStatus {

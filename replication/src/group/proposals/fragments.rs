@@ -73,7 +73,7 @@ pub(in crate::group) enum Step {
 }
 
 /// The proposals that a leader logs in fragments.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::group) struct Fragmenter {
     fragment_len: usize,
     queue: VecDeque<Waiting>,
@@ -94,16 +94,7 @@ pub(in crate::group) struct Fragmenter {
 
 impl Fragmenter {
     pub(in crate::group) fn new(fragment_len: u32) -> Self {
-        Self {
-            fragment_len: fragment_len as usize,
-            queue: VecDeque::new(),
-            joins: Vec::new(),
-            abandoned_in: None,
-            uncommitted: VecDeque::new(),
-            last_seen: Index(0),
-            last_seen_us: 0,
-            waiting_since_us: None,
-        }
+        Self { fragment_len: fragment_len as usize, ..Self::default() }
     }
 
     /// The length of the longest entry that is appended whole.

@@ -237,9 +237,7 @@ impl Registry {
     /// Removes and returns the forwarded proposals that satisfy `is_taken`.
     pub(super) fn take_forwarded(&self, is_taken: impl Fn(&Forwarded) -> bool) -> Vec<Forwarded> {
         self.with_forwarded(|all| {
-            let ids: Vec<u64> =
-                all.iter().filter(|(_, one)| is_taken(one)).map(|(id, _)| *id).collect();
-            ids.iter().filter_map(|id| all.remove(id)).collect()
+            all.extract_if(.., |_, one| is_taken(one)).map(|(_, one)| one).collect()
         })
     }
 }

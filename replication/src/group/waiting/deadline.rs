@@ -45,15 +45,11 @@ impl Delay {
 /// The delays and the hung disk of a group, as one node sees it at one moment.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DelayReport {
-    since: [Option<Duration>; Delay::ALL.len()],
-    hung_disk: Option<NodeId>,
+    pub(super) since: [Option<Duration>; Delay::ALL.len()],
+    pub(super) hung_disk: Option<NodeId>,
 }
 
 impl DelayReport {
-    pub(super) fn with_hung_disk(hung_disk: Option<NodeId>) -> Self {
-        Self { hung_disk, ..Self::default() }
-    }
-
     /// Replaces a refusal that names only a symptom by its cause, if that is known.
     pub fn explain(&self, refusal: Refusal) -> Refusal {
         let is_symptom =

@@ -90,13 +90,9 @@ impl Delays {
 
     pub(super) fn report(&self, now_us: u64) -> DelayReport {
         let records = lock(&self.0);
-        let mut report = DelayReport::with_hung_disk(records.hung_disk);
-        for (delay, noted_us) in Delay::ALL.into_iter().zip(records.noted_us) {
-            if let Some(at_us) = noted_us {
-                report.note(delay, Duration::from_micros(now_us.saturating_sub(at_us)));
-            }
-        }
-        report
+        let ago = |at_us| Duration::from_micros(now_us.saturating_sub(at_us));
+        let since = records.noted_us.map(|noted_us| noted_us.map(ago));
+        DelayReport { since, hung_disk: records.hung_disk }
     }
 }
 

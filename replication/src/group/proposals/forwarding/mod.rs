@@ -66,43 +66,27 @@ fn arrival_us(len: usize, earlier_us: u64, now_us: u64) -> u64 {
 }
 
 /// Both sides of forwarding on one member.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::group) struct Forwarding {
     /// Holds the proposals that this node has forwarded. The applying thread shares it, and
     /// completes those whose entries it applies.
     registry: Arc<Registry>,
-    election_us: u64,
     /// Differs in every process lifetime, so that a late message cannot match a new request.
     /// Messages call it `incarnation`.
     nonce: u64,
     forwards_sent: u64,
     /// Receives the completions of proposals that peers forwarded.
     remote: Arc<Mutex<Vec<Completion>>>,
-    received: ReceivedForwards,
+    pub(in crate::group) received: ReceivedForwards,
     /// The time by which each peer should have the large replies that were sent to it.
     reply_arrivals_us: BTreeMap<NodeId, u64>,
 }
 
 impl Forwarding {
     /// The numbers in `seeds` must not all be the same as in an earlier process of this node.
-    pub(in crate::group) fn new(
-        registry: Arc<Registry>,
-        election_us: u64,
-        seeds: [u64; 3],
-    ) -> Self {
-        Self {
-            registry,
-            election_us,
-            nonce: seeds.into_iter().fold(0, |nonce, seed| mix(nonce ^ seed)),
-            forwards_sent: 0,
-            remote: Arc::default(),
-            received: ReceivedForwards::default(),
-            reply_arrivals_us: BTreeMap::new(),
-        }
-    }
-
-    pub(in crate::group) fn set_election_us(&mut self, election_us: u64) {
-        self.election_us = election_us;
+    pub(in crate::group) fn new(registry: Arc<Registry>, seeds: [u64; 3]) -> Self {
+        let nonce = seeds.into_iter().fold(0, |nonce, seed| mix(nonce ^ seed));
+        Self { registry, nonce, ..Self::default() }
     }
 
     /// A number that tells this process from the others of its node.
@@ -223,11 +207,16 @@ impl Forwarding {
 
     /// Shortens the deadlines of the proposals whose leader may never answer. The wait is longer if
     /// this replica's own log can still reveal the outcome.
-    pub(in crate::group) fn hurry(&self, now_us: u64, is_lost: impl Fn(NodeId) -> bool) {
+    pub(in crate::group) fn hurry(
+        &self,
+        election_us: u64,
+        now_us: u64,
+        is_lost: impl Fn(NodeId) -> bool,
+    ) {
         self.registry.with_forwarded(|all| {
             for sent in all.values_mut().filter(|sent| is_lost(sent.leader)) {
                 let elections = if sent.is_traceable { TRACE_ELECTIONS } else { 2 };
-                sent.deadline_us = sent.deadline_us.min(now_us + elections * self.election_us);
+                sent.deadline_us = sent.deadline_us.min(now_us + elections * election_us);
             }
         });
     }
@@ -235,8 +224,8 @@ impl Forwarding {
     /// Keeps the proposals of `term` from expiring, because the group is busy with slow work. Each
     /// gets at least `TRACE_ELECTIONS` election timeouts from now, as after a
     /// [`hurry`](Self::hurry).
-    pub(in crate::group) fn postpone(&self, term: u64, now_us: u64) {
-        let deadline_us = now_us + TRACE_ELECTIONS * self.election_us;
+    pub(in crate::group) fn postpone(&self, term: u64, election_us: u64, now_us: u64) {
+        let deadline_us = now_us + TRACE_ELECTIONS * election_us;
         self.registry.with_forwarded(|all| {
             for sent in all.values_mut().filter(|sent| sent.term == term) {
                 if now_us < sent.waiting_since_us + POSTPONED_AGE_US_MAX {
@@ -299,48 +288,11 @@ impl Forwarding {
         taken.into_iter().map(proposal).collect()
     }
 
-    /// Sets the term in which this node leads, or `None` if it does not.
-    pub(in crate::group) fn lead(&mut self, term: Option<u64>) {
-        self.received.lead(term);
-    }
-
-    /// Whether this leader has reached its limit of follower processes to remember. It ignores
-    /// proposals from further ones, so it must end its term.
-    pub(in crate::group) fn is_full(&self) -> bool {
-        self.received.is_full()
-    }
-
-    /// Notes a peer's proposal for `term`, so that a later query does not refuse it. Returns false
-    /// if it must be dropped without a reply.
-    pub(in crate::group) fn admit(
-        &mut self,
-        from: NodeId,
-        number: ForwardNumber,
-        term: u64,
-    ) -> bool {
-        self.received.admit(from, number, term)
-    }
-
     /// Returns the waiter through which the outcome of a peer's proposal gets back to it.
     /// `format` is the encoding of the replies.
     pub(in crate::group) fn waiter(&self, from: NodeId, id: u64, format: u8) -> Waiter {
         let tag = Tag { client: from.0, sequence: id, cost: 0 };
         Waiter { tag, format, replies: Vec::new(), sink: self.remote.clone() }
-    }
-
-    /// Answers the fields of a [`PeerMessage::ForwardQuery`] on the node `own`.
-    /// `forwards` holds the id and the sequence number of each proposal.
-    pub(in crate::group) fn answer(
-        &mut self,
-        own: NodeId,
-        (from, incarnation): (NodeId, u64),
-        term: u64,
-        forwards: &[(u64, u64)],
-        effects: &mut Effects,
-    ) {
-        for reply in self.received.answer(own, (from, incarnation), term, forwards) {
-            effects.messages.push((from, reply));
-        }
     }
 
     /// Whether a peer's proposal has an outcome that has not been sent.
@@ -391,13 +343,13 @@ mod tests {
 
     #[test]
     fn a_busy_group_postpones_the_deadline_but_not_for_ever() {
-        let mut forwarding = Forwarding::new(Arc::default(), 100_000, [1, 2, 3]);
+        let mut forwarding = Forwarding::new(Arc::default(), [1, 2, 3]);
         let entries = vec![EntryHeader::of_kind(EntryKind::COMMAND).encode().to_vec()];
         let proposal = Proposal { entries, waiter: forwarding.waiter(LEADER, 0, 0) };
         forwarding.send(proposal, (LEADER, 1), true, 0, &mut Effects::default());
 
         let waits = [FORWARD_TIMEOUT_US, POSTPONED_AGE_US_MAX].map(|now_us| {
-            forwarding.postpone(1, now_us);
+            forwarding.postpone(1, 100_000, now_us);
             forwarding.expire(1, true, now_us);
             forwarding.has_unanswered()
         });
@@ -406,7 +358,7 @@ mod tests {
 
     #[test]
     fn the_interval_between_queries_doubles_and_an_outage_resets_it() {
-        let mut forwarding = Forwarding::new(Arc::default(), 100_000, [1, 2, 3]);
+        let mut forwarding = Forwarding::new(Arc::default(), [1, 2, 3]);
         let entries = vec![EntryHeader::of_kind(EntryKind::COMMAND).encode().to_vec()];
         let proposal = Proposal { entries, waiter: forwarding.waiter(LEADER, 0, 0) };
         forwarding.send(proposal, (LEADER, 1), true, 0, &mut Effects::default());
@@ -420,7 +372,7 @@ mod tests {
     #[test]
     fn a_large_reply_is_announced_for_a_limited_time() {
         for (len, expected) in [(LARGE_LEN - 1, [0, 0]), (2_000_000, [1, 0])] {
-            let mut forwarding = Forwarding::new(Arc::default(), 100_000, [1, 2, 3]);
+            let mut forwarding = Forwarding::new(Arc::default(), [1, 2, 3]);
             let waiter = Waiter { replies: vec![0; len], ..forwarding.waiter(NodeId(2), 0, 0) };
             waiter.complete(1, LogId::default(), None);
             assert_eq!(forwarding.take_replies(0).len(), 1);

@@ -2,7 +2,7 @@
 //!
 //! A follower sends each proposal to the leader only once. If no reply comes, it sends a *query*
 //! about it. A refusal in answer to a query makes the proposer try again, so the leader must never
-//! execute the original afterwards. `Forwarding` consults these records for each proposal and
+//! execute the original afterwards. The member consults these records for each proposal and
 //! query.
 //!
 //! An *incarnation* lasts from one opening of a follower's replica to the next. Each numbers its
@@ -35,7 +35,7 @@ const INCARNATIONS_MAX: usize = 1 << 12;
 const REPLIES_LEN_MAX: usize = 1 << 20;
 
 #[derive(Debug, Default)]
-pub(super) struct ReceivedForwards {
+pub(in crate::group) struct ReceivedForwards {
     /// The term in which this node leads.
     term: Option<u64>,
     incarnations: BTreeMap<(NodeId, u64), Incarnation>,
@@ -91,14 +91,15 @@ impl Incarnation {
 
 impl ReceivedForwards {
     /// Sets the term in which this node leads, or `None` if it does not.
-    pub(super) fn lead(&mut self, term: Option<u64>) {
+    pub(in crate::group) fn lead(&mut self, term: Option<u64>) {
         if term != self.term {
             *self = Self { term, ..Self::default() };
         }
     }
 
-    /// Whether the proposals and queries of further incarnations are ignored.
-    pub(super) fn is_full(&self) -> bool {
+    /// Whether the proposals and queries of further incarnations are ignored. The leader must then
+    /// end its term.
+    pub(in crate::group) fn is_full(&self) -> bool {
         self.incarnations.len() >= INCARNATIONS_MAX
     }
 
@@ -120,8 +121,14 @@ impl ReceivedForwards {
         (number.sequence > incarnation.forgotten).then_some(incarnation)
     }
 
-    /// Notes a proposal for `term`. Returns false if it must be dropped without a reply.
-    pub(super) fn admit(&mut self, from: NodeId, number: ForwardNumber, term: u64) -> bool {
+    /// Notes a proposal for `term`, so that a later query does not refuse it. Returns false if it
+    /// must be dropped without a reply.
+    pub(in crate::group) fn admit(
+        &mut self,
+        from: NodeId,
+        number: ForwardNumber,
+        term: u64,
+    ) -> bool {
         // The caller refuses a proposal for any other term with a reply, so no record is needed.
         if self.term != Some(term) {
             return true;
@@ -154,7 +161,7 @@ impl ReceivedForwards {
     }
 
     /// Returns the replies of the node `own` to a query for these ids and sequence numbers.
-    pub(super) fn answer(
+    pub(in crate::group) fn answer(
         &mut self,
         own: NodeId,
         (from, incarnation): (NodeId, u64),
