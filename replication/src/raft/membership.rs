@@ -51,15 +51,16 @@ pub struct Member {
 }
 
 /// The role of a member.
+// The discriminants are stored in membership entries and in the replicated state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum MemberRole {
     /// Has a log and a state, votes, and can lead.
-    Voter,
+    Voter = 1,
     /// Has a log and a state, but does not vote.
-    Learner,
+    Learner = 2,
     /// Votes and has a bounded log, but no state. It leads only to pass on entries that no other
     /// voter has.
-    Witness,
+    Witness = 3,
 }
 
 /// A change of membership.
@@ -89,14 +90,6 @@ const CHANGE_LEN: usize = 10;
 pub(crate) const CHANGES_MAX: usize = 64;
 
 impl MemberRole {
-    fn tag(self) -> u8 {
-        match self {
-            MemberRole::Voter => 1,
-            MemberRole::Learner => 2,
-            MemberRole::Witness => 3,
-        }
-    }
-
     fn from_tag(tag: u8, offset: usize) -> Result<Self> {
         match tag {
             1 => Ok(MemberRole::Voter),
@@ -168,7 +161,7 @@ fn encode_changes(changes: impl Iterator<Item = MembershipChange>) -> Vec<u8> {
     let mut bytes = Vec::new();
     for change in changes {
         let (tag, role, id) = match change {
-            MembershipChange::Set(member) => (SET, member.role.tag(), member.id),
+            MembershipChange::Set(member) => (SET, member.role as u8, member.id),
             MembershipChange::Remove(id) => (REMOVE, 0, id),
         };
         bytes.extend_from_slice(&[tag, role]);
@@ -294,7 +287,7 @@ impl Membership {
         out.extend_from_slice(&count(self.members.len()));
         out.extend_from_slice(&count(self.outgoing.len()));
         for member in &self.members {
-            out.push(member.role.tag());
+            out.push(member.role as u8);
             out.extend_from_slice(&member.id.0.to_le_bytes());
         }
         for id in &self.outgoing {

@@ -75,9 +75,6 @@ pub struct Options {
     /// provably lost data is then refused, like that of a standalone store, and an outdated hard
     /// state is repaired. Default: off.
     pub is_only_replica: bool,
-    /// Whether a peer with an empty log gets a snapshot once any state is flushed, even if the
-    /// leader still has the whole log. Default: off.
-    pub prefers_snapshots: bool,
 }
 
 /// The timing assumptions on which leases depend.
@@ -114,7 +111,6 @@ impl Default for Options {
             replaces_unusable: false,
             is_needed_for_majority: false,
             is_only_replica: false,
-            prefers_snapshots: false,
         }
     }
 }

@@ -42,10 +42,7 @@ pub(super) fn conf_change(changes: &[MembershipChange]) -> ConfChangeV2 {
             MembershipChange::Set(member) => (ConfChangeType::AddLearnerNode, &member.id),
             MembershipChange::Remove(id) => (ConfChangeType::RemoveNode, id),
         };
-        let mut single = ConfChangeSingle::default();
-        single.set_change_type(kind);
-        single.node_id = id.0;
-        single
+        ConfChangeSingle { change_type: kind, node_id: id.0, ..ConfChangeSingle::default() }
     };
     let mut change = ConfChangeV2::default();
     change.set_changes(changes.iter().map(single).collect::<Vec<_>>().into());

@@ -181,10 +181,7 @@ impl Consensus {
 
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let last = log.last();
-        // A witness has no state to send.
-        let prefers_snapshots = options.prefers_snapshots && !options.is_witness;
-        let wanted = Cell::default();
-        let store = Store { log, last, start, snapshot_meta: None, wanted, prefers_snapshots };
+        let store = Store { log, last, start, snapshot_meta: None, wanted: Cell::default() };
         let node = RawNode::new(&config, store, &logger)
             .map_err(|error| Error::InvalidOption { reason: error.to_string() })?;
 
@@ -527,8 +524,7 @@ impl Consensus {
     /// Becomes a follower in `term`, if that is higher than the current term.
     pub(crate) fn raise_term(&mut self, term: Term) {
         if self.node.raft.term < term.0 {
-            self.node.raft.become_follower(term.0, NO_LEADER);
-            self.reset_election_timeout();
+            self.follow(term, ReplicaId(NO_LEADER));
         }
     }
 

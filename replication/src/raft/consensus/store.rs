@@ -26,8 +26,6 @@ pub(super) struct Store {
     /// The last peer for which no snapshot was recent enough. On its next tick, the snapshot sender
     /// takes this and updates `snapshot_meta`.
     pub(super) wanted: Cell<Option<ReplicaId>>,
-    /// See [`Options::prefers_snapshots`](crate::Options::prefers_snapshots).
-    pub(super) prefers_snapshots: bool,
 }
 
 /// A raft-rs snapshot that holds only metadata. The files are transferred separately.
@@ -60,11 +58,6 @@ impl Storage for Store {
             // all others it needs just the terms and types, because the engine reads the entries
             // that it applies directly from the log.
             return Ok((low..high).map(|index| self.entry(index, Bytes::new())).collect());
-        }
-
-        // The peer needs the whole log. With this option it gets the flushed state instead.
-        if low == 1 && self.prefers_snapshots && self.log.engine().flushed().0 > 0 {
-            return Err(StorageError::Compacted.into());
         }
 
         let len_max = max_size.into().unwrap_or(u64::MAX);

@@ -78,7 +78,7 @@ pub(super) struct BatchStart {
 
 /// The reads that are waiting, in flight or confirmed.
 #[derive(Debug, Default)]
-pub(super) struct Batches {
+pub(crate) struct Batches {
     /// The replica's id and incarnation, which prefix every context.
     identity: [u8; 16],
     /// The number of the last batch.
@@ -123,7 +123,8 @@ impl Batches {
         [&self.identity[..], &self.batches.to_le_bytes()].concat()
     }
 
-    pub(super) fn keep_fresh(&mut self, age_us_max: u64) {
+    /// See [`Event::KeepFresh`](crate::Event::KeepFresh).
+    pub(crate) fn keep_fresh(&mut self, age_us_max: u64) {
         // A looser limit must not replace a stricter one, whose reader would then find the state
         // too old. Nor does it prolong the stricter one, whose reader may be gone.
         if self.keep.is_none_or(|(current_us, _)| age_us_max <= current_us) {
@@ -131,7 +132,8 @@ impl Batches {
         }
     }
 
-    pub(super) fn fresh_us(&self) -> Option<u64> {
+    /// See [`RaftReplica::fresh_us`](crate::RaftReplica::fresh_us).
+    pub(crate) fn fresh_us(&self) -> Option<u64> {
         self.fresh_us
     }
 

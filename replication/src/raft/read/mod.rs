@@ -68,7 +68,7 @@ const LEADERLESS_TIMEOUTS: u64 = 10;
 /// The reads that are in progress on a replica.
 #[derive(Debug)]
 pub(crate) struct Reads {
-    batches: Batches,
+    pub(crate) batches: Batches,
     pub(crate) lease: Lease,
     /// The leader to which the batches in flight were sent.
     asked_leader: Option<ReplicaId>,
@@ -118,16 +118,6 @@ impl Reads {
             lease: Lease::new(options),
             asked_leader: None,
         }
-    }
-
-    /// See [`RaftReplica::fresh_us`](crate::RaftReplica::fresh_us).
-    pub(crate) fn fresh_us(&self) -> Option<u64> {
-        self.batches.fresh_us()
-    }
-
-    /// See [`Event::KeepFresh`](crate::Event::KeepFresh).
-    pub(crate) fn keep_fresh(&mut self, age_us_max: u64) {
-        self.batches.keep_fresh(age_us_max);
     }
 
     /// Queues a linearizable read for the next batch, or rejects it.

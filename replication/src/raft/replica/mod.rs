@@ -322,7 +322,8 @@ impl RaftReplica {
     /// Returns `None` if the state is corrupt, the replica is not active, or no read or
     /// [`Event::KeepFresh`] has completed.
     pub fn fresh_us(&self) -> Option<u64> {
-        self.reads.fresh_us().filter(|_| !self.core.apply_tracker.is_corrupt() && self.is_active())
+        let is_usable = !self.core.apply_tracker.is_corrupt() && self.is_active();
+        self.reads.batches.fresh_us().filter(|_| is_usable)
     }
 
     /// Tells whether this replica has the last entry that another one knew to be committed.
@@ -603,7 +604,7 @@ impl RaftReplica {
                 output.outcomes.push(proposal::outcome(token, 1, placed));
             }
             Event::Read { token } => self.reads.submit(core, token, output),
-            Event::KeepFresh { age_us_max } => self.reads.keep_fresh(age_us_max),
+            Event::KeepFresh { age_us_max } => self.reads.batches.keep_fresh(age_us_max),
             Event::Applied(result) => core.apply_tracker.finish(result),
             Event::DisksLost(members) => self.rejoin.set_lost_disks(members, core.consensus.term()),
             Event::Transfer { to } => election::transfer(core, &mut self.reads.lease, to, output),

@@ -193,10 +193,6 @@ fn must_delay_witness(core: &Core, rejoin: &Rejoin, witness: ReplicaId, index: I
         && !core.consensus.is_quorum(complete.map(|peer| peer.id))
 }
 
-fn has_requests(transfers: &BTreeMap<ReplicaId, Outgoing>) -> bool {
-    transfers.values().any(|transfer| !transfer.queue.is_empty())
-}
-
 fn take_checkpoint(core: &Core) -> Pending<Checkpoint> {
     let db = core.engine().clone();
     core.tasks.run(move || db.checkpoint())
@@ -240,7 +236,7 @@ impl Sender {
 
     /// Whether a peer has asked for more chunks than this replica has been allowed to send.
     pub(super) fn has_requests(&self) -> bool {
-        has_requests(&self.transfers)
+        self.transfers.values().any(|transfer| !transfer.queue.is_empty())
     }
 
     /// Abandons all transfers.
@@ -509,7 +505,7 @@ impl Sender {
         // The pacer is asked between two reads, so one read must not be long.
         let mut reads = Vec::new();
         let mut len = 0;
-        while self.budget > 0 && len < Pacer::SLICE_LEN && has_requests(&self.transfers) {
+        while self.budget > 0 && len < Pacer::SLICE_LEN && self.has_requests() {
             for (peer, transfer) in &mut self.transfers {
                 if self.budget > 0
                     && let Some(request) = transfer.queue.pop_front()
