@@ -56,10 +56,8 @@ fn advance(
     let (snapshot, sequence) = writer.begin_visible();
     lap.began_at.get_or_insert(sequence);
 
-    let appended = visit(lap, &snapshot, limit, counts).and_then(|(reads, batch)| {
-        let write = purge::transaction(writer, &snapshot, sequence, reads, batch, lap.on_conflict)?;
-        write.map(|write| writer.append(write)).transpose()
-    });
+    let appended = visit(lap, &snapshot, limit, counts)
+        .and_then(|planned| purge::append(writer, &snapshot, sequence, planned, lap.on_conflict));
     writer.end_transaction(sequence);
     appended
 }

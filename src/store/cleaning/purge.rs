@@ -142,8 +142,12 @@ pub(crate) fn step(writer: &Writer, now_ms: u64) -> (Next, Result<()>) {
     let mut outcome = Ok(());
     for (keyspace, layout) in &keyspaces {
         let (snapshot, sequence) = writer.begin_visible();
-        let write = prepare(writer, &snapshot, sequence, *keyspace, layout, now_ms);
-        let appended = write.and_then(|write| write.map(|write| writer.append(write)).transpose());
+        let mut resume_at = writer.sweep().resume_at.remove(keyspace);
+        let planned = plan(writer, &snapshot, *keyspace, layout, now_ms, &mut resume_at);
+        let appended = planned.and_then(|planned| {
+            writer.sweep().resume_at.extend(resume_at.map(|start| (*keyspace, start)));
+            append(writer, &snapshot, sequence, planned, OnConflict::FailAtOnce)
+        });
         writer.end_transaction(sequence);
 
         // Closing the store waits for the job, which therefore never waits for other nodes.
@@ -178,10 +182,8 @@ pub(super) fn delete_expired(
     loop {
         let (snapshot, sequence) = writer.begin()?;
         let mut resume_at = start.clone();
-        let write = plan(writer, &snapshot, keyspace, layout, now_ms, &mut resume_at).and_then(
-            |(set, batch)| transaction(writer, &snapshot, sequence, set, batch, OnConflict::Wait),
-        );
-        let appended = write.and_then(|write| write.map(|write| writer.append(write)).transpose());
+        let appended = plan(writer, &snapshot, keyspace, layout, now_ms, &mut resume_at)
+            .and_then(|planned| append(writer, &snapshot, sequence, planned, OnConflict::Wait));
         writer.end_transaction(sequence);
 
         match appended.and_then(|appended| appended.map(|one| writer.finish(one)).transpose()) {
@@ -196,21 +198,6 @@ pub(super) fn delete_expired(
             }
         }
     }
-}
-
-/// Returns the transaction of one step of the job, unless nothing is due.
-fn prepare(
-    writer: &Writer,
-    snapshot: &Layered,
-    sequence: u64,
-    keyspace: KeyspaceId,
-    layout: &Layout,
-    now_ms: u64,
-) -> Result<Option<Arc<Write>>> {
-    let mut resume_at = writer.sweep().resume_at.remove(&keyspace);
-    let (set, batch) = plan(writer, snapshot, keyspace, layout, now_ms, &mut resume_at)?;
-    writer.sweep().resume_at.extend(resume_at.map(|start| (keyspace, start)));
-    transaction(writer, snapshot, sequence, set, batch, OnConflict::FailAtOnce)
 }
 
 /// Returns the reads and the writes of one step.
@@ -275,16 +262,14 @@ fn plan(
     Ok((set, batch))
 }
 
-/// Returns the write of a transaction that has read `set`, unless `batch` is empty.
-#[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
-pub(super) fn transaction(
+/// Appends a transaction that has read `set` to the log, unless `batch` is empty.
+pub(super) fn append(
     writer: &Writer,
     snapshot: &Layered,
     sequence: u64,
-    set: ReadSet,
-    batch: engine::Batch,
+    (set, batch): (ReadSet, engine::Batch),
     on_conflict: OnConflict,
-) -> Result<Option<Arc<Write>>> {
+) -> Result<Option<Appended>> {
     if batch.is_empty() {
         return Ok(None);
     }
@@ -306,7 +291,8 @@ pub(super) fn transaction(
         forbids_puts: false,
         watch: OnceLock::new(),
     };
-    Ok(Some(Arc::new(Write { reads: Some(reads), ..Write::durable(Action::Batch(batch)) })))
+    let write = Write { reads: Some(reads), ..Write::durable(Action::Batch(batch)) };
+    writer.append(Arc::new(write)).map(Some)
 }
 
 #[cfg(test)]
@@ -397,9 +383,10 @@ mod tests {
         // the second ingestion writes that row again.
         let (snapshot, sequence) = writer.begin_visible();
         let later_ms = writer.now_ms() + TTL.as_millis() as u64;
-        let write = prepare(&writer, &snapshot, sequence, keyspace, sessions.layout(), later_ms);
+        let planned = plan(&writer, &snapshot, keyspace, sessions.layout(), later_ms, &mut None);
         ingest();
-        assert!(matches!(writer.append(write.unwrap().unwrap()), Ok(Appended::Conflict { .. })));
+        let step = append(&writer, &snapshot, sequence, planned.unwrap(), OnConflict::FailAtOnce);
+        assert!(matches!(step, Ok(Some(Appended::Conflict { .. }))));
     }
 
     #[test]
