@@ -241,7 +241,7 @@ impl Connection {
     /// Sends the finished replies and closes the connection, so that the client reconnects to
     /// another node. No request that is left without a reply may have had an effect. It never
     /// returns.
-    pub(super) async fn leave(&mut self) {
+    pub(super) async fn leave(&mut self) -> ! {
         if self.state.is_proxied {
             self.output.extend(farewell(&leaving()));
         }
@@ -249,7 +249,7 @@ impl Connection {
     }
 
     /// Sends the output and closes the connection. It never returns.
-    pub(super) async fn depart(&mut self) {
+    pub(super) async fn depart(&mut self) -> ! {
         if self.send().await.is_ok() {
             self.part().await;
         }
@@ -314,7 +314,7 @@ impl Connection {
 
     /// Disconnects a blocked client for which [`count_while_blocked`](Self::count_while_blocked)
     /// has ended. It never returns.
-    pub(super) async fn evict_blocked(&self) {
+    pub(super) async fn evict_blocked(&self) -> ! {
         self.evict("maxmemory-clients");
         self.close().await;
     }

@@ -589,10 +589,7 @@ impl Connection {
                     counted = counting => Some(counted),
                     () = over_budget => None,
                 };
-                let Some(counted) = counted else {
-                    self.evict_blocked().await;
-                    return false;
-                };
+                let Some(counted) = counted else { self.evict_blocked().await };
                 if let Err(miss) = &counted {
                     lanes::return_if_needed(self, miss).await;
                 }
@@ -821,11 +818,8 @@ impl Connection {
             });
         };
         let command = id.command();
-        let login = &self.state.login;
-        let permitted = admission::admit(command, args, &self.state).and_then(|()| {
-            let deny = |denied| login.deny(denied, &self.server.users, &self.client);
-            self.state.check(command, args, self.state.next_database()).map_err(deny)
-        });
+        let permitted = admission::admit(command, args, &self.state)
+            .and_then(|()| self.authorize(command, args, self.state.next_database()));
         if let Err(refusal) = permitted {
             return Err(self.reject(id, Miss::denied(refusal.to_string())));
         }
@@ -974,6 +968,17 @@ impl Connection {
         };
         self.state.route.broker(&self.server).publish(topic_of(args).0, args.at(1), args.at(2));
         self.respond(|reply| reply.count(count))
+    }
+
+    /// Checks the user's permissions for a command, and records a denial for `ACL LOG`.
+    fn authorize(
+        &self,
+        command: &Command,
+        args: Args<'_>,
+        database: usize,
+    ) -> Result<(), CommandError> {
+        let deny = |denied| self.state.login.deny(denied, &self.server.users, &self.client);
+        self.state.check(command, args, database).map_err(deny)
     }
 
     fn show_to_monitors(&self, args: Args<'_>) {

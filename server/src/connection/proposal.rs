@@ -186,7 +186,7 @@ impl Connection {
     }
 
     /// Ends the connection in the middle of a batch, so that none of its later requests runs.
-    pub(super) async fn close(&self) {
+    pub(super) async fn close(&self) -> ! {
         self.client.kill();
         std::future::pending().await
     }
@@ -198,7 +198,7 @@ impl Connection {
             return self.fail_as_unknown();
         }
         if !self.review_batch() {
-            return self.close().await;
+            self.close().await;
         }
         if let Some(denied) = self.batch.first_denial() {
             return self.deny_first(denied).await;
@@ -464,7 +464,7 @@ impl Connection {
             return self.refuse_first(&miss).await;
         }
         if !self.review_batch() {
-            return self.close().await;
+            self.close().await;
         }
         if let Some(denied) = self.batch.first_denial() {
             return self.deny_first(denied).await;
@@ -552,7 +552,7 @@ impl Connection {
             return forwarding::hand_over_first(self).await;
         }
         if !self.state.route.is_sharded() {
-            return self.leave().await;
+            self.leave().await;
         }
 
         let slot = self.batch.first_header().slot;

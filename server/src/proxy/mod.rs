@@ -54,8 +54,8 @@ pub use order::SocketRead;
 pub use plan::Scope;
 pub use request::Outcome;
 pub(crate) use resp::{
-    ALL_LIBRARIES, OK, changed_library, combine_function_replies, confirm_libraries, encode_error,
-    last_entry_id, last_entry_request, scan_page,
+    ALL_LIBRARIES, OK, array, changed_library, combine_function_replies, confirm_libraries,
+    encode_error, last_entry_id, last_entry_request, scan_page,
 };
 pub use transaction::OwnCommands;
 pub(crate) use tunnel::{Tunnel, Tunnels};

@@ -68,7 +68,7 @@ pub(crate) fn encode_error(text: &str) -> Vec<u8> {
 }
 
 /// Encodes an array of encoded elements.
-pub(super) fn array<'a>(elements: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
+pub(crate) fn array<'a>(elements: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
     let elements = Vec::from_iter(elements);
     written(|reply| {
         reply.array(elements.len());

@@ -264,10 +264,8 @@ fn reason_to_end(
     if !login.is_authenticated() {
         return Some(End::Error(admission::NO_AUTH.into()));
     }
-    if let Err(denied) =
-        connection.state.check(table::find(args.at(0))?, args, connection.state.database)
-    {
-        let error = login.deny(denied, &connection.server.users, &connection.client);
+    let command = table::find(args.at(0))?;
+    if let Err(error) = connection.authorize(command, args, connection.state.database) {
         return Some(End::Error(error.to_string()));
     }
     connection.client.activity().allowed_version = login.users_version();
@@ -489,9 +487,7 @@ async fn await_entries(
         }
         if let Some(End::Leave) = end {
             if forwarding::may_borrow_proxy(connection) {
-                return Ok(Some(
-                    forwarding::forward_read(connection, ticket, command, deadline).await,
-                ));
+                break;
             }
             connection.leave().await;
         }
@@ -502,9 +498,7 @@ async fn await_entries(
                 lanes::end(connection, &Miss::new(Cause::Withdrawn, WITHDRAWN)).await;
             }
             if forwarding::may_borrow_proxy(connection) {
-                return Ok(Some(
-                    forwarding::forward_read(connection, ticket, command, deadline).await,
-                ));
+                break;
             }
             return Err(Miss::denied(CLOSED));
         }
@@ -513,9 +507,7 @@ async fn await_entries(
             connection.read_together(&[(connection.state.database, command.args())], false).await;
         if let Some(closed) = closed {
             if !connection.state.route.is_sharded() && !connection.state.is_proxied {
-                return Ok(Some(
-                    forwarding::forward_read(connection, ticket, command, deadline).await,
-                ));
+                break;
             }
             connection.wait_until_open(closed).await?;
             continue;
@@ -546,6 +538,9 @@ async fn await_entries(
             return Ok(None);
         }
     }
+
+    // The keys may be in another group now, which a proxy finds.
+    Ok(Some(forwarding::forward_read(connection, ticket, command, deadline).await))
 }
 
 /// Waits for a wake-up, the deadline or the next check. Returns false if the connection must
@@ -579,10 +574,7 @@ async fn wait_for_change(
         () = connection.state.session.message_ready() => None,
         () = invalidated => None,
         () = connection.slot.dismissed() => None,
-        () = over_budget => {
-            connection.evict_blocked().await;
-            None
-        }
+        () = over_budget => connection.evict_blocked().await,
         () = sleep_until(deadline.map_or(check, |deadline| deadline.min(check))) => None,
     };
     connection.slot.idle.set(false);

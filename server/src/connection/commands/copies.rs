@@ -93,10 +93,7 @@ pub(super) async fn count_copies(
     let copies = tokio::select! {
         biased;
         copies = counting => copies,
-        () = connection.count_while_blocked() => {
-            connection.evict_blocked().await;
-            None
-        }
+        () = connection.count_while_blocked() => connection.evict_blocked().await,
     };
 
     // A shutdown ends the wait early, but a proxy can continue it on the next leader.

@@ -273,11 +273,8 @@ fn check_in_slot(
     let (command, slot) = command.zip(slot).ok_or_else(|| Miss::denied(INSLOT_USAGE))?;
 
     admission::admit(command, inner, &connection.state)
+        .and_then(|()| connection.authorize(command, inner, connection.state.database))
         .map_err(|error| Miss::denied(error.to_string()))?;
-    let login = &connection.state.login;
-    let deny = |denied| login.deny(denied, &connection.server.users, &connection.client);
-    let permitted = connection.state.check(command, inner, connection.state.database);
-    permitted.map_err(|denied| Miss::denied(deny(denied).to_string()))?;
 
     let writes = command.is_write() || command.changes_functions(inner);
     let need = if writes { Need::Write } else { Need::Leader };

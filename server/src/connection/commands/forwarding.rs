@@ -39,7 +39,7 @@ use crate::core::trials::{Example, FindingKind};
 use crate::core::{CommandId, Core};
 use crate::net::socket::Pipe;
 use crate::proxy::{
-    Caller, Cluster, OK, Opening, Outcome, OwnCommands, PUBLISHED, Proxy, ReplyPiece, Scope,
+    Caller, Cluster, OK, Opening, Outcome, OwnCommands, PUBLISHED, Proxy, ReplyPiece, Scope, array,
     encode_error,
 };
 
@@ -342,7 +342,7 @@ pub(in crate::connection) async fn hand_over_first(connection: &mut Connection) 
             let commands: Vec<_> = [multi].into_iter().chain(commands).chain([exec]).collect();
 
             let reply = forward_borrowed(connection, number, &commands).await;
-            let reply = with_ready_replies(connection, &reply, &ready);
+            let reply = with_ready_replies(&reply, &ready);
             return connection.batch.answer(1, &reply, &mut connection.output);
         }
         Role::Blocking { deadline, .. } => {
@@ -357,18 +357,13 @@ pub(in crate::connection) async fn hand_over_first(connection: &mut Connection) 
 }
 
 /// Inserts the replies that were made in advance into the reply of a transaction.
-fn with_ready_replies(connection: &Connection, reply: &[u8], ready: &ReadyReplies) -> Vec<u8> {
+fn with_ready_replies(reply: &[u8], ready: &ReadyReplies) -> Vec<u8> {
     let Some(mut elements) = split_array(reply) else { return reply.to_vec() };
     for (position, element) in ready {
         elements.insert(*position, element);
     }
 
-    connection.encode_reply(|reply| {
-        reply.array(elements.len());
-        for element in &elements {
-            reply.raw(element);
-        }
-    })
+    array(elements)
 }
 
 /// Continues a blocking read with a borrowed proxy, and returns its reply. The proxy waits under
@@ -633,10 +628,7 @@ async fn forward_blocking(
     let is_unserved = outcome == Outcome::NotExecuted;
     match recall {
         // As in Redis, the command gets no reply. A worker would report an error as a failure.
-        Some(Recall::Leave) if is_unserved || is_unknown => {
-            connection.leave().await;
-            unreachable!("a closed connection does not continue")
-        }
+        Some(Recall::Leave) if is_unserved || is_unknown => connection.leave().await,
         Some(Recall::Reply(instead)) if is_unserved => instead,
         Some(Recall::Timeout) => reply_to_timeout(connection, wait),
         Some(Recall::Unblock(interrupt)) if is_unserved => {
@@ -672,12 +664,10 @@ fn reason_to_recall(
     // The leader may be another node, which does not know the users of this node's settings.
     let command = CommandId::of(args.at(0)).command();
     connection.state.login.refresh(&connection.server.users, &connection.client);
-    let login = &connection.state.login;
-    if let Err(denied) = connection.state.check(command, args, connection.state.database) {
-        let error = login.deny(denied, &connection.server.users, &connection.client);
+    if let Err(error) = connection.authorize(command, args, connection.state.database) {
         return Some(Recall::Reply(encode_error(&error.to_string())));
     }
-    connection.client.activity().allowed_version = login.users_version();
+    connection.client.activity().allowed_version = connection.state.login.users_version();
 
     ticket.interrupt().map(Recall::Unblock)
 }
@@ -690,10 +680,7 @@ async fn await_close(connection: &Connection) {
 
 /// Describes the client to its proxy. If its user has been deleted, the connection closes instead.
 async fn cluster(connection: &Connection, proxy: &Proxy) -> Cluster {
-    let Some(user) = connection.state.login.user().cloned() else {
-        connection.close().await;
-        unreachable!("a closed connection does not continue");
-    };
+    let Some(user) = connection.state.login.user().cloned() else { connection.close().await };
 
     let caller = Caller {
         user,

@@ -177,12 +177,10 @@ fn check_transaction(connection: &Connection, queue: &Queue, watches: &Watches) 
     };
     // Permissions and the role of the node may have changed since the commands were queued.
     let flags = connection.server.admission_flags();
-    let login = &connection.state.login;
     let mut database = connection.state.database;
     for (command, args) in queue.commands() {
         database = selected_by(command, args).unwrap_or(database);
-        if let Err(denied) = connection.state.check(command, args, database) {
-            let denied = login.deny(denied, &connection.server.users, &connection.client);
+        if let Err(denied) = connection.authorize(command, args, database) {
             return error(&format!("{DISCARDED}: {denied}"));
         }
         if let Some(text) = admission::refused_now(command, flags) {
@@ -197,7 +195,8 @@ fn check_transaction(connection: &Connection, queue: &Queue, watches: &Watches) 
     let is_elsewhere = watches.guard.as_ref().is_some_and(|guard| !guard.is_in(store));
 
     // The outcome would tell a user who has lost a watched key whether that has changed.
-    let has_other_user = !watches.is_empty() && watches.user.as_ref() != login.user();
+    let has_other_user =
+        !watches.is_empty() && watches.user.as_ref() != connection.state.login.user();
     (watches.is_broken || is_elsewhere || has_other_user)
         .then(|| connection.encode_reply(|reply| reply.null_array()))
 }
@@ -456,11 +455,9 @@ pub(super) async fn merge_forwarded(
 
         // The permissions may have changed since the command was queued.
         let id = id_of(&args);
-        let login = &connection.state.login;
-        if let Err(denied) =
-            connection.state.check(id.command(), args.args(), connection.state.database)
+        if let Err(error) =
+            connection.authorize(id.command(), args.args(), connection.state.database)
         {
-            let error = login.deny(denied, &connection.server.users, &connection.client);
             connection.answer_error(&error.to_string());
             continue;
         }
