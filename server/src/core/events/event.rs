@@ -232,28 +232,12 @@ impl Event {
             Event::CheckFailed { check, .. } if CRITICAL_CHECKS.contains(&&**check) => {
                 Severity::Critical
             }
-            Event::NodeDown { .. }
-            | Event::ReplicaDown { .. }
-            | Event::ReplicaLagging { .. }
-            | Event::SnapshotFailing { .. }
-            | Event::CopiesMissing { .. }
-            | Event::ZoneRequired { .. }
-            | Event::BacklogStalled { .. }
-            | Event::ClockWrong { .. }
-            | Event::DiskSlow { .. }
-            | Event::DiskNotDurable { .. }
-            | Event::DiskLow { .. }
-            | Event::DiskFilling { .. }
-            | Event::ExecutorBusy { .. }
-            | Event::SpreadStalled { .. }
-            | Event::LoginsFailing { .. }
+            // Any other event that begins a condition is a warning.
+            _ if self.ending().is_some() => Severity::Warning,
+            Event::LoginsFailing { .. }
             | Event::BackupFailed { .. }
             | Event::BackupOverdue { .. }
-            | Event::BackupGap { .. }
-            | Event::LimitNear { .. }
-            | Event::CheckFailed { .. }
-            | Event::SettingDiffers { .. }
-            | Event::CertificateExpiring { .. } => Severity::Warning,
+            | Event::BackupGap { .. } => Severity::Warning,
             // The causes of the other modes have their own events.
             Event::ModeChanged { mode: Mode::Shedding, .. } => Severity::Warning,
             _ => Severity::Info,

@@ -68,11 +68,6 @@ impl Routing {
         self.map.as_ref()?.databases.get(name)
     }
 
-    /// Whether the database exists and is sharded.
-    pub fn is_sharded(&self, database: &str) -> bool {
-        self.database(database).is_some_and(|database| database.is_sharded)
-    }
-
     /// Returns the way in which the keys of a database are divided.
     pub fn division(&self, database: &str) -> Division {
         self.divisions.get(database).cloned().unwrap_or_default()

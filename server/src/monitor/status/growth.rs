@@ -30,9 +30,7 @@ const COPIES: usize = 3;
 /// Returns the events that call for growth, or for the operator of a spread.
 pub(super) fn find(snapshot: &Snapshot) -> Vec<Event> {
     let mut events = Vec::new();
-    for (node, report) in
-        snapshot.nodes.iter().filter_map(|one| Some((one.id, one.report.as_ref()?)))
-    {
+    for (node, report) in snapshot.reports() {
         if let Some(percent) = filled_percent(report) {
             let step = if is_filled_by_others(report) {
                 "delete other files there, which take most of it".into()

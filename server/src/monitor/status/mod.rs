@@ -285,6 +285,15 @@ impl Snapshot {
         self.nodes.iter().filter_map(move |node| node.report.as_ref()?.replica(group))
     }
 
+    /// Returns the id and the report of each node that has answered.
+    fn reports(&self) -> impl Iterator<Item = (u64, &NodeReport)> {
+        self.nodes.iter().filter_map(|node| Some((node.id, node.report.as_ref()?)))
+    }
+
+    fn report_of(&self, node: u64) -> Option<&NodeReport> {
+        self.node(node)?.report.as_ref()
+    }
+
     /// Returns a node by its id.
     pub fn node(&self, id: u64) -> Option<&NodeStatus> {
         self.nodes.iter().find(|node| node.id == id)
@@ -292,8 +301,7 @@ impl Snapshot {
 
     /// Returns the report of the node that took the snapshot.
     pub fn own(&self) -> &NodeReport {
-        let own = self.node(self.node_id).and_then(|node| node.report.as_ref());
-        own.expect("a snapshot has the report of its node")
+        self.report_of(self.node_id).expect("a snapshot has the report of its node")
     }
 
     /// Returns the snapshot as one line of JSON.

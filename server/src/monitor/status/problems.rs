@@ -91,7 +91,11 @@ pub(in crate::monitor) fn find(snapshot: &Snapshot, open: Vec<Record>) -> Vec<Pr
     events.extend(disks_without_syncs(snapshot));
     events.extend(near_limits(snapshot));
     events.extend(snapshot.differences.iter().cloned());
-    events.extend(failed_checks(snapshot));
+    for (node, report) in snapshot.reports() {
+        for (check, reason) in report.failed_checks.clone() {
+            events.push(Event::CheckFailed { node, check, reason });
+        }
+    }
 
     events.sort_by_key(|event| (std::cmp::Reverse(event.severity()), event.is_advisory()));
     events.into_iter().map(|event| explain(event, snapshot)).collect()
@@ -106,24 +110,13 @@ pub(super) fn without_key_names(snapshot: &Snapshot) -> Vec<Problem> {
     events.map(|event| explain(event, snapshot)).collect()
 }
 
-fn failed_checks(snapshot: &Snapshot) -> Vec<Event> {
-    let mut events = Vec::new();
-    for NodeStatus { id, report, .. } in &snapshot.nodes {
-        for (check, reason) in report.iter().flat_map(|report| report.failed_checks.clone()) {
-            events.push(Event::CheckFailed { node: *id, check, reason });
-        }
-    }
-    events
-}
-
 /// Finds the limits that are nearly reached. One of the whole cluster is listed only once.
 fn near_limits(snapshot: &Snapshot) -> Vec<Event> {
     let mut events = Vec::new();
-    for NodeStatus { id, report, .. } in &snapshot.nodes {
-        let limits = report.iter().flat_map(|report| &report.limits).cloned();
-        for Limit { name: limit, used, max, is_shared } in limits {
-            if !is_shared || *id == snapshot.node_id {
-                let node = (!is_shared || *id == 0).then_some(*id);
+    for (id, report) in snapshot.reports() {
+        for Limit { name: limit, used, max, is_shared } in report.limits.iter().cloned() {
+            if !is_shared || id == snapshot.node_id {
+                let node = (!is_shared || id == 0).then_some(id);
                 events.push(Event::LimitNear { node, limit, used, max });
             }
         }
@@ -171,11 +164,11 @@ fn required_zones(snapshot: &Snapshot) -> Vec<Event> {
 /// Describes a problem, with what the rest of the snapshot says about its cause and its cure.
 fn explain(event: Event, snapshot: &Snapshot) -> Problem {
     let mut problem = Problem::from(event);
-    let mut reports = snapshot.nodes.iter().filter_map(|node| node.report.as_ref());
+    let mut reports = snapshot.reports();
 
     match problem.event {
         Event::NodeDown { node, .. } => {
-            if let Some(reason) = reports.find_map(|report| report.mismatches.get(&node)) {
+            if let Some(reason) = reports.find_map(|(_, report)| report.mismatches.get(&node)) {
                 problem.description += &format!(", or is running with other settings: {reason}");
                 problem.advice =
                     "Correct the setting, and restart the node that had it wrong.".into();
@@ -194,7 +187,7 @@ fn explain(event: Event, snapshot: &Snapshot) -> Problem {
         }
         // This is the summary on a node that its settings cut off from the others.
         Event::QuorumLost { .. } => {
-            let own = snapshot.node(snapshot.node_id).and_then(|node| node.report.as_ref());
+            let own = snapshot.report_of(snapshot.node_id);
             if let Some((node, reason)) = own.and_then(|own| own.mismatches.first_key_value()) {
                 problem.description += &format!("; node {node} has other settings: {reason}");
             }
@@ -208,10 +201,7 @@ fn explain(event: Event, snapshot: &Snapshot) -> Problem {
                 .into();
         }
         Event::DiskFull { node } | Event::DiskLow { node, .. }
-            if snapshot
-                .node(node)
-                .and_then(|node| node.report.as_ref())
-                .is_some_and(growth::is_filled_by_others) =>
+            if snapshot.report_of(node).is_some_and(growth::is_filled_by_others) =>
         {
             problem.advice = "Other files take most of that disk. Delete some of them, or enlarge \
                               it. No restart is needed."
@@ -224,7 +214,7 @@ fn explain(event: Event, snapshot: &Snapshot) -> Problem {
     }
 
     if let Event::DiskFull { node } = problem.event
-        && let Some(report) = snapshot.node(node).and_then(|node| node.report.as_ref())
+        && let Some(report) = snapshot.report_of(node)
     {
         explain_full_disk(&mut problem, node, report);
     }
@@ -387,11 +377,10 @@ fn shortfall(snapshot: &Snapshot) -> Option<String> {
 /// Describes two running nodes of which one does not hear the other. Without a third node between
 /// them, their groups have no majority.
 fn broken_link(snapshot: &Snapshot) -> Option<String> {
-    let reports =
-        || snapshot.nodes.iter().filter_map(|node| Some((node.id, node.report.as_ref()?)));
-    let is_heard = |id: &&u64| reports().any(|(_, report)| report.round_trips_us.contains_key(id));
+    let is_heard =
+        |id: &&u64| snapshot.reports().any(|(_, report)| report.round_trips_us.contains_key(id));
 
-    reports().find_map(|(id, report)| {
+    snapshot.reports().find_map(|(id, report)| {
         let peer = report.unheard.iter().find(is_heard)?;
         Some(format!(
             "Node {id} does not hear node {peer}, although others do; check the network between them."
