@@ -54,12 +54,9 @@ pub enum Ended {
          `strandline verify`"
     )]
     FullSync(Target, Error),
-    /// Following would discard data.
-    #[error("{0}")]
-    Diverged(String),
-    /// Following would form a cycle.
-    #[error("{0}")]
-    Cycle(String),
+    /// Following would discard data or form a cycle.
+    #[error(transparent)]
+    Refused(#[from] FollowError),
     /// The node has been given another role or primary.
     #[error("the node's role has changed")]
     Changed,
@@ -70,8 +67,8 @@ impl Ended {
         use upstream::Error::{Lost, Unreachable};
         match self {
             Ended::Link(Unreachable { .. } | Lost(_)) => Cause::Unreachable,
-            Ended::Diverged(_) => Cause::Diverged,
-            Ended::Cycle(_) => Cause::Cycle,
+            Ended::Refused(FollowError::Diverged(_)) => Cause::Diverged,
+            Ended::Refused(FollowError::Circle(_)) => Cause::Cycle,
             _ => Cause::Other,
         }
     }
@@ -92,11 +89,13 @@ pub enum Plan {
 }
 
 /// Why this node cannot follow a primary.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FollowError {
     /// The primary is this node, or follows it.
+    #[error("{0}")]
     Circle(String),
     /// This node has entries that the primary lacks.
+    #[error("{0}")]
     Diverged(String),
 }
 
@@ -108,12 +107,13 @@ pub fn follows_here(target: &Target) -> String {
     )
 }
 
-/// Returns the error message if this node is on the `path` of the node at `target`.
-fn cycle(path: &[String], run_id: &str, target: &Target) -> Option<String> {
-    Some(match path.iter().position(|id| id == run_id)? {
-        0 => "that address is this node, which cannot follow itself".to_owned(),
-        _ => follows_here(target),
-    })
+/// Fails if this node is on the `path` of the node at `target`.
+fn check_cycle(path: &[String], run_id: &str, target: &Target) -> Result<(), FollowError> {
+    Err(FollowError::Circle(match path.iter().position(|id| id == run_id) {
+        None => return Ok(()),
+        Some(0) => "that address is this node, which cannot follow itself".to_owned(),
+        Some(_) => follows_here(target),
+    }))
 }
 
 /// Whether the node that has sent `hello` follows this one directly, and has all of its entries and
@@ -138,9 +138,7 @@ pub fn plan(
     hello: &Hello,
     may_discard: bool,
 ) -> Result<Plan, FollowError> {
-    if let Some(text) = cycle(&hello.path, run_id, target) {
-        return Err(FollowError::Circle(text));
-    }
+    check_cycle(&hello.path, run_id, target)?;
     let last = Index(store.engine().log().last().0);
     let replication = store.replication();
     match replication.history().relation(last, &hello.history, hello.last) {
@@ -276,11 +274,7 @@ impl Attempt<'_> {
 
         let has = |id| hello.history.list().iter().any(|timeline| timeline.id == id);
         let may_discard = assignment.discard_for.is_some_and(has);
-        let plan = plan(store, &core.run_id, &assignment.target, &hello, may_discard);
-        let plan = plan.map_err(|error| match error {
-            FollowError::Circle(text) => Ended::Cycle(text),
-            FollowError::Diverged(text) => Ended::Diverged(text),
-        })?;
+        let plan = plan(store, &core.run_id, &assignment.target, &hello, may_discard)?;
         if plan != Plan::Discard && !replication.confirm_prefix(assignment.epoch, last)? {
             return Err(Ended::Changed);
         }
@@ -457,11 +451,9 @@ impl Attempt<'_> {
             }
             Frame::Path(path) => {
                 let path: Vec<String> = path.split(',').map(str::to_owned).collect();
-                let refusal = cycle(&path, &core.run_id, &assignment.target);
+                let checked = check_cycle(&path, &core.run_id, &assignment.target);
                 replication.set_path(assignment.epoch, path);
-                if let Some(text) = refusal {
-                    return Err(Ended::Cycle(text));
-                }
+                checked?;
             }
             _ => return Err(malformed("an unexpected frame")),
         }
