@@ -133,6 +133,22 @@ impl Problem {
         Self { kind, severity, node: None, description: description.into(), remedy }
     }
 
+    pub(crate) fn warning(
+        kind: ProblemKind,
+        text: impl Into<String>,
+        remedy: &'static str,
+    ) -> Self {
+        Self::new(kind, Severity::Warning, text, remedy)
+    }
+
+    pub(crate) fn critical(
+        kind: ProblemKind,
+        text: impl Into<String>,
+        remedy: &'static str,
+    ) -> Self {
+        Self::new(kind, Severity::Critical, text, remedy)
+    }
+
     /// Describes the error with which all requests fail.
     pub(crate) fn of_stop(error: &Error) -> Self {
         let (kind, remedy) = match error {
@@ -140,7 +156,7 @@ impl Problem {
             Error::Diverged(_) => (ProblemKind::Diverged, "Choose one of the two histories."),
             _ => (ProblemKind::Stopped, "Use another node, and replace this one."),
         };
-        Self::new(kind, Severity::Critical, error.to_string(), remedy)
+        Self::critical(kind, error.to_string(), remedy)
     }
 
     #[cfg(feature = "replicated")]

@@ -189,8 +189,7 @@ impl Backups {
         if let Some(error) = &state.status.error {
             let description = format!("the backups fail: {error}");
             let remedy = "Remove the cause. The backups then go on by themselves.";
-            let kind = ProblemKind::BackupFailing;
-            return Some(Problem::new(kind, Severity::Warning, description, remedy));
+            return Some(Problem::warning(ProblemKind::BackupFailing, description, remedy));
         }
 
         let running = self.shared.started.elapsed();

@@ -62,7 +62,7 @@ impl ClusterExaminer {
             let description = format!("node {node} cannot run commands: {reason}");
             let remedy = "Register the same version of the machine on every node.";
             let kind = ProblemKind::NodeImpaired;
-            problems.push(Problem::new(kind, Severity::Warning, description, remedy).on(node.0));
+            problems.push(Problem::warning(kind, description, remedy).on(node.0));
         }
         problems
     }
@@ -90,7 +90,7 @@ fn of_down_node(own: &Node, id: u64) -> Problem {
         description += &format!(", or is running with other settings: {reason}");
         remedy = "Correct the setting, and restart the node that had it wrong.";
     }
-    Problem::new(ProblemKind::NodeDown, Severity::Warning, description, remedy).on(id)
+    Problem::warning(ProblemKind::NodeDown, description, remedy).on(id)
 }
 
 /// Returns what the leader knows to be wrong with a running follower.
@@ -122,12 +122,12 @@ fn of_own_copy(raft: &Status) -> Option<Problem> {
     if let Some(reason) = &raft.snapshot_failure {
         let description = format!("this node cannot install the leader's snapshot: {reason}");
         let remedy = "Remove the cause. The node keeps trying.";
-        return Some(Problem::new(kind, Severity::Critical, description, remedy));
+        return Some(Problem::critical(kind, description, remedy));
     }
 
     raft.receiving.is_some().then(|| {
         let description = "this node is copying a snapshot, so its reads wait";
-        Problem::new(kind, Severity::Warning, description, "Wait until it has caught up.")
+        Problem::warning(kind, description, "Wait until it has caught up.")
     })
 }
 
@@ -137,8 +137,7 @@ fn of_clocks(host: &RealHost) -> impl Iterator<Item = Problem> {
         let error_ms = wrong.ahead_ms.unsigned_abs();
         let description = format!("the clock of node {} is {error_ms} ms {direction}", wrong.node);
         let remedy = "Correct it. Wrong clocks do no harm only while they are a minority.";
-        Problem::new(ProblemKind::ClockWrong, Severity::Warning, description, remedy)
-            .on(wrong.node.0)
+        Problem::warning(ProblemKind::ClockWrong, description, remedy).on(wrong.node.0)
     })
 }
 
@@ -146,7 +145,7 @@ fn of_histories(own: &Node) -> impl Iterator<Item = Problem> {
     own.diverged().into_iter().map(|(node, conflict)| {
         let description = format!("node {node} has stopped with another history: {conflict}");
         let remedy = "Choose one of the two histories, and keep the files of the other.";
-        Problem::new(ProblemKind::Diverged, Severity::Critical, description, remedy).on(node.0)
+        Problem::critical(ProblemKind::Diverged, description, remedy).on(node.0)
     })
 }
 

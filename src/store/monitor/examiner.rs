@@ -36,6 +36,7 @@ pub(super) struct Examiner {
 }
 
 /// The conditions that show only in a series of examinations.
+#[derive(Default)]
 struct Trends {
     /// How much longer than by default a write at `Durability::Memory` may wait for its sync.
     extra_sync_delay: Duration,
@@ -72,12 +73,7 @@ impl Examiner {
                 "Check the disk, and run `store-admin verify`. Restore a backup, or copy the \
                  intact keys into a new store with `salvage`."
             };
-            problems.push(Problem::new(
-                ProblemKind::Corruption,
-                Severity::Critical,
-                corruption,
-                remedy,
-            ));
+            problems.push(Problem::critical(ProblemKind::Corruption, corruption, remedy));
         }
 
         if writer.log().check_writable().is_ok() {
@@ -98,12 +94,7 @@ impl Examiner {
         let remedy = "Delete data or other files, or enlarge the disk. No restart is needed.";
         if faults.is_disk_full {
             let description = "the disk is full, so writes that add data are refused";
-            return Some(Problem::new(
-                ProblemKind::DiskFull,
-                Severity::Critical,
-                description,
-                remedy,
-            ));
+            return Some(Problem::critical(ProblemKind::DiskFull, description, remedy));
         }
 
         // This gets the last measurement, if the file system is slow to give a new one.
@@ -111,7 +102,7 @@ impl Examiner {
         let volume = self.disk.volume(&self.dir)?;
         is_low(volume.available, volume.total, faults.stored_bytes).then(|| {
             let description = format!("the disk has only {} MiB free", volume.available >> 20);
-            Problem::new(ProblemKind::DiskLow, Severity::Warning, description, remedy)
+            Problem::warning(ProblemKind::DiskLow, description, remedy)
         })
     }
 
@@ -127,7 +118,7 @@ impl Examiner {
 
         let description = format!("the disk takes {sync_ms} ms to complete a write");
         let remedy = "Look for other users of the disk, and for its errors in the system's log.";
-        Some(Problem::new(ProblemKind::DiskSlow, Severity::Warning, description, remedy))
+        Some(Problem::warning(ProblemKind::DiskSlow, description, remedy))
     }
 
     fn of_clock(&mut self, writer: &Writer) -> Option<Problem> {
@@ -138,12 +129,7 @@ impl Examiner {
         if ahead_ms >= CLOCK_ERROR_MAX_MS && writer.log().knows_time() {
             let description = format!("the store's time is {ahead_ms} ms ahead of the clock");
             let remedy = "Correct the clock. If it is right now, call `reset_time`.";
-            return Some(Problem::new(
-                ProblemKind::ClockWrong,
-                Severity::Warning,
-                description,
-                remedy,
-            ));
+            return Some(Problem::warning(ProblemKind::ClockWrong, description, remedy));
         }
 
         // The nodes of a cluster compare their clocks with each other instead.
@@ -151,7 +137,7 @@ impl Examiner {
         let step_ms = trends.step_back_ms(|| writer.wall_ms(), Instant::now)?;
         let description = format!("the clock was set back by {step_ms} ms");
         let remedy = "Check the clock, because keys expire by it.";
-        Some(Problem::new(ProblemKind::ClockWrong, Severity::Warning, description, remedy))
+        Some(Problem::warning(ProblemKind::ClockWrong, description, remedy))
     }
 }
 
@@ -172,18 +158,13 @@ fn of_writes(engine: &Engine, faults: &Faults) -> Option<Problem> {
     if let Some(failure) = &faults.failure {
         let description = format!("the store takes no writes: {failure}");
         let remedy = "Check the disk. If the problem stays once the disk works, reopen the store.";
-        return Some(Problem::new(
-            ProblemKind::StorageFailed,
-            Severity::Critical,
-            description,
-            remedy,
-        ));
+        return Some(Problem::critical(ProblemKind::StorageFailed, description, remedy));
     }
 
     engine.stalled().then(|| {
         let description = "writers are stopped until flushes or compactions catch up";
         let remedy = "Write less, or give the store a faster disk, more cores or more memory.";
-        Problem::new(ProblemKind::WritesStalled, Severity::Warning, description, remedy)
+        Problem::warning(ProblemKind::WritesStalled, description, remedy)
     })
 }
 
@@ -195,14 +176,8 @@ fn of_mount(engine: &Engine) -> Option<Problem> {
 
 impl Trends {
     fn new(sync_interval: Duration) -> Self {
-        Self {
-            extra_sync_delay: sync_interval.saturating_sub(Duration::from_secs(1)),
-            syncs: None,
-            median_us: None,
-            unsynced: None,
-            wall_ms: None,
-            step_ms: None,
-        }
+        let extra_sync_delay = sync_interval.saturating_sub(Duration::from_secs(1));
+        Self { extra_sync_delay, ..Self::default() }
     }
 
     /// Takes the durations of all syncs so far, and returns the median of the latest ones.
