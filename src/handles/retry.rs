@@ -215,7 +215,7 @@ fn retry<T, E: From<Error>>(
             Err(Error::Conflict) => last = write,
             outcome => {
                 let position = outcome?;
-                throttle(&writer, &write);
+                writer.throttle(&write);
                 return output.map(|output| (output, position));
             }
         }
@@ -262,7 +262,7 @@ fn retry<T, E: From<Error>>(
                 // Throttling sleeps, so the lock must be released first. Other writers are waiting
                 // for it.
                 drop(kept);
-                throttle(&writer, &write);
+                writer.throttle(&write);
                 return output.map(|output| (output, position));
             }
         }
@@ -278,12 +278,6 @@ fn retry<T, E: From<Error>>(
         }
     }
     Err(Error::Conflict.into())
-}
-
-fn throttle(writer: &Writer, write: &Write) {
-    if !write.is_empty() {
-        writer.engine().throttle(write.size());
-    }
 }
 
 /// Runs `body` on top of the *pending* writes, which are logged but not visible yet, and appends

@@ -49,7 +49,7 @@ const FLAGS_LEN_MAX: usize = 19;
 const UNTYPED: &str = "Bytes, Bytes";
 
 /// The time at which a key expires, in milliseconds since the Unix epoch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Deadline(pub u64);
 
 impl Deadline {

@@ -614,9 +614,7 @@ impl Store {
             }
             _ => {
                 // Throttling sleeps. It comes before any lock, so that it delays no other writer.
-                if !write.is_empty() {
-                    writer.engine().throttle(write.size());
-                }
+                writer.throttle(&write);
                 writer.commit(write)
             }
         }
@@ -818,12 +816,6 @@ pub(crate) struct Lifecycle {
     is_closed: AtomicBool,
     #[cfg(feature = "simulation")]
     simulated_host: Option<Arc<dyn replicated_log::host::Host>>,
-}
-
-impl std::fmt::Debug for Lifecycle {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Lifecycle").field("is_closed", &self.is_closed).finish_non_exhaustive()
-    }
 }
 
 #[cfg(feature = "simulation")]

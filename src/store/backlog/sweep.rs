@@ -19,6 +19,7 @@ use crate::keys::layout::{Deadline, Layout, due_bounds, split_index_key};
 const STEP_KEYSPACES: usize = 2048;
 
 /// The progress of the current sweep.
+#[derive(Default)]
 pub(crate) struct Sweep {
     /// The applied index when it began.
     began_at: Option<Index>,
@@ -33,16 +34,6 @@ pub(crate) struct Sweep {
 }
 
 impl Sweep {
-    pub(crate) fn new() -> Self {
-        Self {
-            began_at: None,
-            unread: Vec::new(),
-            due: Vec::new(),
-            earliest: Deadline::NEVER,
-            resume_at: BTreeMap::new(),
-        }
-    }
-
     /// Continues the sweep, and returns the keyspaces that were found to have work.
     pub(crate) fn step(&mut self, view: &View, now_ms: u64) -> Vec<(KeyspaceId, Layout)> {
         let is_outdated = self.began_at != Some(view.index()) || self.earliest.has_passed(now_ms);
@@ -112,7 +103,7 @@ mod tests {
             sweep.step(&db.store().view().unwrap(), now_ms).len()
         };
 
-        let mut sweep = Sweep::new();
+        let mut sweep = Sweep::default();
         assert_eq!(step(&mut sweep, &db, now_ms), 0);
         let deadline = sweep.earliest;
         assert_eq!(step(&mut sweep, &db, deadline.0), 1);

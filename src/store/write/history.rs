@@ -194,10 +194,8 @@ impl ReadSet {
 
     fn of_sorted(ranges: Vec<(KeyspaceId, Bounds)>) -> Self {
         let mut filter = KeyFilter::default();
-        for (_, Bounds { start, end }) in &ranges {
-            let is_one_key =
-                end.as_ref().and_then(|end| end.strip_suffix(&[0])) == Some(&start[..]);
-            filter.add(is_one_key.then_some(&start[..]));
+        for (_, bounds) in &ranges {
+            filter.add(bounds.is_one_key().then_some(&bounds.start[..]));
         }
         Self { ranges, filter }
     }

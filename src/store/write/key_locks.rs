@@ -97,6 +97,10 @@ struct Request {
 }
 
 impl Request {
+    fn new(id: LockId, thread: Option<Thread>, claim: Claim, time_limit: Duration) -> Self {
+        Self { id, thread, claim, time_limit, deadline: None, is_contested: false }
+    }
+
     fn is_of_this_thread(&self) -> bool {
         self.thread.as_ref().is_some_and(|thread| thread.id() == std::thread::current().id())
     }
@@ -128,14 +132,7 @@ impl KeyLocks {
         );
 
         let thread = Some(std::thread::current());
-        let request = Request {
-            id,
-            thread,
-            claim: claim.clone(),
-            time_limit,
-            deadline: None,
-            is_contested: false,
-        };
+        let request = Request::new(id, thread, claim.clone(), time_limit);
         let is_waiting = |request: &Request| request.id == id && request.deadline.is_none();
 
         let mut may_spin = true;
@@ -168,10 +165,7 @@ impl KeyLocks {
             let known = queue.iter().find(|request| request.id == id);
             if known.is_some() || queue.len() < REQUESTS_MAX {
                 let thread = known.and_then(|request| request.thread.clone());
-                put(
-                    queue,
-                    Request { id, thread, claim, time_limit, deadline: None, is_contested: false },
-                );
+                put(queue, Request::new(id, thread, claim, time_limit));
             }
         }));
     }
@@ -184,7 +178,7 @@ impl KeyLocks {
     /// Returns whether a write would change a key that an earlier request has claimed to read. If
     /// this thread has no request, all requests count as earlier.
     pub(crate) fn blocks(&self, write_set: &WriteSet) -> bool {
-        if self.len.load(Ordering::Acquire) == 0 {
+        if !self.has_requests() {
             return false;
         }
         let queue = self.update(|_| ());
@@ -193,14 +187,13 @@ impl KeyLocks {
     }
 
     /// Returns whether any lock is held or requested.
-    #[cfg(feature = "replicated")]
     pub(crate) fn has_requests(&self) -> bool {
         self.len.load(Ordering::Acquire) > 0
     }
 
     /// Marks as contested the requests that have claimed to read a key that a command has written.
     pub(crate) fn contest(&self, write_set: &WriteSet) {
-        if self.len.load(Ordering::Acquire) > 0 {
+        if self.has_requests() {
             for request in lock(&self.queue).iter_mut() {
                 request.is_contested |= request.claim.reads.intersects(write_set);
             }
@@ -209,7 +202,7 @@ impl KeyLocks {
 
     /// Returns a claim that conflicts with all contested requests, if there are any.
     pub(crate) fn claim_of_command(&self) -> Option<Claim> {
-        if self.len.load(Ordering::Acquire) == 0 {
+        if !self.has_requests() {
             return None;
         }
 
@@ -222,8 +215,7 @@ impl KeyLocks {
 
     /// Returns whether this thread holds a lock, or has requested one.
     pub(crate) fn has_key_lock(&self) -> bool {
-        self.len.load(Ordering::Acquire) > 0
-            && lock(&self.queue).iter().any(Request::is_of_this_thread)
+        self.has_requests() && lock(&self.queue).iter().any(Request::is_of_this_thread)
     }
 
     /// Releases the expired locks, changes the queue, and grants the requests that need not wait.

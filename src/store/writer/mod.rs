@@ -241,7 +241,7 @@ impl Writer {
             temporaries: Temporaries::default(),
             listeners,
             clock: options.is_simulated.then(|| Arc::clone(disk)),
-            sweep: Mutex::new(Sweep::new()),
+            sweep: Mutex::default(),
             seen_expired: None,
         })
     }
@@ -405,6 +405,13 @@ impl Writer {
         }
         let name = self.engine.keyspace_name(keyspace).unwrap_or_default();
         Err(Error::KeyspaceDropped { name: Layout::decode(&name).name().into() })
+    }
+
+    /// Sleeps for as long as the engine's backpressure demands for `write`.
+    pub(crate) fn throttle(&self, write: &Write) {
+        if !write.is_empty() {
+            self.engine.throttle(write.size());
+        }
     }
 
     /// Validates a write and appends it, without waiting for the disk.
@@ -628,10 +635,7 @@ impl Writer {
         let find = |name: &str| self.engine.keyspace(name);
         match command {
             KeyspaceCommand::Ingest(ingest) => {
-                for id in ingest.keyspaces() {
-                    self.check_keyspace(id)?;
-                }
-                Ok(())
+                ingest.keyspaces().try_for_each(|id| self.check_keyspace(id))
             }
             KeyspaceCommand::Rename(renaming) if !renaming.is_possible(find) => {
                 Err(Error::Conflict)

@@ -35,7 +35,7 @@ const SLOW_START_LEN: usize = 128;
 pub(crate) const BACKLOG_LEN_MAX: usize = 1024;
 
 /// The numbering of one process's requests.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Session {
     /// The first number without a final reply, or `None` until a session has been opened.
     next: Option<Request>,
@@ -85,19 +85,7 @@ pub(crate) enum Setback {
 impl Session {
     /// Creates a session that is not open yet. `owner` must be random.
     pub(crate) fn new(node: NodeId, owner: u32) -> Self {
-        Self {
-            next: None,
-            replaced: 0,
-            node,
-            owner,
-            attempts: VecDeque::new(),
-            sent: 0,
-            uncertain: 0,
-            lost: 0,
-            limit: usize::MAX,
-            backlog_replies: None,
-            setback: None,
-        }
+        Self { node, owner, limit: usize::MAX, ..Self::default() }
     }
 
     /// Returns the last request that will not be proposed again, if the session is open.

@@ -56,7 +56,7 @@ pub(super) struct OrderedSessions {
     spans: usize,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Session {
     owner: u32,
     /// The index of the last entry that has opened the session or executed one of its requests.
@@ -238,14 +238,7 @@ impl OrderedSessions {
             self.close(*id, changes)?;
         }
 
-        let session = Session {
-            owner,
-            used: index,
-            oldest: 1,
-            next: 1,
-            stored: 0..0,
-            spans: VecDeque::new(),
-        };
+        let session = Session { owner, used: index, oldest: 1, next: 1, ..Session::default() };
         self.sessions.insert(index.0, session);
         Ok(())
     }
