@@ -312,14 +312,9 @@ impl Db {
     ///
     /// Those of a read from a [`Keyspace`](Keyspace#errors).
     pub fn keyspace_names(&self) -> Result<Vec<String>> {
-        let mut names = Vec::new();
-        for (_, stored) in self.store().view()?.keyspaces() {
-            let layout = Layout::decode(&stored);
-            if !is_internal(layout.name()) {
-                names.push(layout.name().to_owned());
-            }
-        }
-        Ok(names)
+        let keyspaces = self.store().view()?.keyspaces().into_iter();
+        let names = keyspaces.map(|(_, stored)| Layout::decode(&stored).name().to_owned());
+        Ok(names.filter(|name| !is_internal(name)).collect())
     }
 
     /// Durably drops a keyspace with all its keys, in constant time. Its handles then return

@@ -404,10 +404,12 @@ fn conclude(
 
     // A machine that succeeds has dealt with any value that it could not decode.
     let batch = tx.into_command_batch();
-    match check_len("its writes have", batch.size(), WRITES_LEN_MAX) {
-        Ok(()) => (Ok(Effect { write: batch.into_write(), reply }), None),
-        Err(error) => (Err(error.into()), None),
+    let len = batch.size();
+    if len > WRITES_LEN_MAX {
+        let reason = format!("its writes have {len} bytes, and the limit is {WRITES_LEN_MAX}");
+        return (Err(CommandError::TooLarge(reason).into()), None);
     }
+    (Ok(Effect { write: batch.into_write(), reply }), None)
 }
 
 /// Decodes a command. Unless it `is_older` than the machine, this refuses one with a field that the
@@ -439,15 +441,6 @@ fn encode_outcome<T: Serialize + DeserializeOwned + 'static>(
 
 fn too_large(subject: &str, limit: usize) -> CommandError {
     CommandError::TooLarge(format!("{subject} more than the limit of {limit} bytes"))
-}
-
-fn check_len(subject: &str, len: usize, limit: usize) -> Result<(), CommandError> {
-    if len > limit {
-        return Err(CommandError::TooLarge(format!(
-            "{subject} {len} bytes, and the limit is {limit}"
-        )));
-    }
-    Ok(())
 }
 
 fn message(text: impl Display) -> String {

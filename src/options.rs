@@ -308,11 +308,8 @@ impl Options {
         #[cfg(feature = "backup")]
         if let Some(plan) = self.backups.clone() {
             let store = db.store();
-            store.monitor().keep_backups(Backups::start(
-                plan,
-                &*store.writer()?,
-                store.location(),
-            )?);
+            let backups = Backups::start(plan, &*store.writer()?, store.location())?;
+            store.monitor().keep_backups(backups);
         }
         Ok(db)
     }

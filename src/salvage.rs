@@ -230,12 +230,8 @@ fn lost_ranges(layout: &Layout, mut rows: Vec<Bounds>) -> Vec<LostRange> {
     rows.sort_by(|a, b| a.start.cmp(&b.start));
 
     let mut merged: Vec<Bounds> = Vec::new();
-    for Bounds { start, end } in rows {
-        let start = start.max(data.start.clone());
-        let end = [end, data.end.clone()].into_iter().flatten().min();
-        if end.as_ref().is_some_and(|end| *end <= start) {
-            continue;
-        }
+    let within_data = rows.into_iter().map(|bounds| bounds.within(&data));
+    for Bounds { start, end } in within_data.filter(|bounds| !bounds.is_empty()) {
         match merged.last_mut() {
             Some(last) if last.end.as_ref().is_none_or(|last_end| start <= *last_end) => {
                 last.extend_to(end.as_deref());

@@ -66,7 +66,7 @@ pub(super) fn join(store: &Arc<Store>) -> Option<Box<Transaction>> {
         let reads = READS.try_with(|slot| slot.borrow().clone()).ok().flatten();
         Box::new(match reads {
             Some(reads) => Transaction::joining(store, reads),
-            None => Transaction::refused(store, Error::NestedTransaction),
+            None => Transaction::of(store, Err(Error::NestedTransaction)),
         })
     }
 

@@ -1,20 +1,18 @@
 //! Consistent reads across keyspaces.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use strandline_engine as engine;
-use strandline_engine::{KeyspaceId, Read, Wanted};
+use strandline_engine::KeyspaceId;
 
 use super::view::Source;
 use crate::keys::layout::Layout;
 use crate::store::Store;
-use crate::store::cold_reads::Lookups;
 use crate::store::expiry::ReadTime;
 use crate::store::write::is_internal;
 use crate::{
     AsKey, AsPrefix, Db, Error, Iter, KeyRange, KeyType, Keyspace, Position, Readable, Result,
-    Value, ValueType, View,
+    ValueType, View,
 };
 
 /// All keyspaces of a store at one point in time. Later writes do not affect it, and its keys do
@@ -71,13 +69,9 @@ impl Snapshot {
     /// since.
     pub fn keyspaces(&self) -> Result<Vec<Keyspace>> {
         let db = Db::of(Arc::clone(&self.store));
-        let mut keyspaces = Vec::new();
-        for (id, stored) in self.source(KeyspaceId::DEFAULT)?.keyspaces() {
-            if !is_internal(&stored) {
-                keyspaces.push(db.handle(id, Layout::decode_supported(&stored)?));
-            }
-        }
-        Ok(keyspaces)
+        let all = self.source(KeyspaceId::DEFAULT)?.keyspaces().into_iter();
+        let visible = all.filter(|(_, stored)| !is_internal(stored));
+        visible.map(|(id, stored)| Ok(db.handle(id, Layout::decode_supported(&stored)?))).collect()
     }
 
     /// Returns `keyspace` as this snapshot sees it, with all reads of [`Readable`].
@@ -150,32 +144,5 @@ impl Snapshot {
         let view = self.view.as_ref().map_err(Error::clone)?;
         self.store.check_keyspace_in(view, keyspace)?;
         Ok(view)
-    }
-
-    pub(super) fn row(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
-        Ok(self.source(keyspace)?.get(keyspace, key)?)
-    }
-
-    pub(super) fn has_row(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<bool> {
-        Ok(self.source(keyspace)?.value_len(keyspace, key)?.is_some())
-    }
-
-    pub(super) fn rows(
-        &self,
-        keyspace: KeyspaceId,
-        keys: &[impl AsRef<[u8]>],
-    ) -> Result<Vec<Option<Value>>> {
-        Ok(self.source(keyspace)?.multi_get(keyspace, keys)?)
-    }
-
-    pub(super) async fn rows_async(
-        &self,
-        keyspace: KeyspaceId,
-        keys: &[Cow<'_, [u8]>],
-        wanted: Wanted,
-        rows: &mut [Option<Value>],
-    ) -> Result<()> {
-        let view = self.source(keyspace)?;
-        self.store.look_up_async(Lookups { view, keyspace, keys, wanted }, rows).await
     }
 }

@@ -245,11 +245,6 @@ impl Transaction {
         Self::of(store, closure::check_outside(store).and_then(|()| store.writer()?.begin()))
     }
 
-    /// Returns a transaction whose calls all fail with `error`.
-    pub(super) fn refused(store: &Arc<Store>, error: Error) -> Self {
-        Self::of(store, Err(error))
-    }
-
     pub(super) fn share_reads(&self) -> Result<SharedReads> {
         let open = self.open()?;
         Ok(SharedReads {
@@ -289,13 +284,14 @@ impl Transaction {
 
     pub(crate) async fn new_async(store: &Arc<Store>) -> Self {
         if let Err(error) = closure::check_outside(store) {
-            return Self::refused(store, error);
+            return Self::of(store, Err(error));
         }
         let current = store.catch_up_async().await;
         let begun = current.and_then(|()| Ok(store.writer()?.begin_visible()));
         Self::of(store, begun)
     }
 
+    /// If `begun` is an error, all calls of the transaction fail with it.
     pub(super) fn of(store: &Arc<Store>, begun: Result<(Layered, u64)>) -> Self {
         let writes = begun.as_ref().map(|(snapshot, _)| snapshot.overlay.clone());
         let workspace = Workspace { writes: writes.unwrap_or_default(), ..Workspace::default() };

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::SystemTime;
 
-use strandline_engine::{self as engine, KeyspaceId, PointRead, Wanted};
+use strandline_engine::{self as engine, KeyspaceId, PointRead, Read, Wanted};
 
 use super::closure;
 use super::scan::Scan;
@@ -17,6 +17,7 @@ use crate::keys::layout::Deadline;
 use crate::keys::merge::Merge;
 use crate::keys::overlay::{Layered, Overlay};
 use crate::keys::range::Bounds;
+use crate::store::cold_reads::Lookups;
 use crate::store::expiry::ReadTime;
 use crate::{
     AsKey, AsPrefix, AsyncIter, Bytes, Cursor, Iter, KeyRange, KeyType, Keyspace, Result, Snapshot,
@@ -72,7 +73,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
 
         let rows = match view.source {
             Source::Latest => view.latest(id)?.0.multi_get(id, &keys)?,
-            Source::Snapshot(snapshot) => snapshot.rows(id, &keys)?,
+            Source::Snapshot(snapshot) => snapshot.source(id)?.multi_get(id, &keys)?,
             Source::Transaction(tx) => tx.rows(id, &keys)?,
         };
         view.check_binding()?;
@@ -92,7 +93,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
         let key = key.to_key()?;
         let has_row = match view.source {
             Source::Latest => view.latest(id)?.0.value_len(id, &key)?.is_some(),
-            Source::Snapshot(snapshot) => snapshot.has_row(id, &key)?,
+            Source::Snapshot(snapshot) => snapshot.source(id)?.value_len(id, &key)?.is_some(),
             Source::Transaction(tx) => tx.has_row(id, &key)?,
         };
         view.check_binding().map(|()| has_row)
@@ -326,7 +327,8 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
                 return self.check_binding().map(|()| tx.time());
             }
         };
-        snapshot.rows_async(id, keys, wanted, rows).await?;
+        let lookups = Lookups { view: snapshot.source(id)?, keyspace: id, keys, wanted };
+        snapshot.store().look_up_async(lookups, rows).await?;
         snapshot.view(self.keyspace).check_binding().map(|()| snapshot.time())
     }
 
@@ -418,7 +420,7 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         let key = layout.row_key(key.to_key()?);
         let row = match self.source {
             Source::Latest => self.keyspace.store().get(id, &key)?,
-            Source::Snapshot(snapshot) => snapshot.row(id, &key)?,
+            Source::Snapshot(snapshot) => snapshot.source(id)?.get(id, &key)?,
             Source::Transaction(tx) => tx.row(id, &key)?,
         };
         self.check_binding()?;
