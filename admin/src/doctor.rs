@@ -165,10 +165,7 @@ impl Report {
 
     /// Returns the memory available to this process.
     fn memory(&self) -> Option<u64> {
-        match (self.memory_available, self.memory_max) {
-            (Some(available), Some(max)) => Some(available.min(max)),
-            (available, max) => available.or(max),
-        }
+        self.memory_available.into_iter().chain(self.memory_max).min()
     }
 
     fn text(&self) -> String {

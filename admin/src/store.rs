@@ -289,13 +289,10 @@ impl OfflineStore {
     /// Locks the log again. Returns false if a program has opened the store in the meantime.
     pub(crate) fn lock_again(&mut self) -> Result<bool> {
         match lock(&self.log().join(LOCK_FILE)) {
-            Ok(lock) => {
-                self.lock = lock;
-                Ok(true)
-            }
-            Err(Error::Log(strandline_wal::Error::Locked { .. })) => Ok(false),
-            Err(error) => Err(error),
+            Err(Error::Log(strandline_wal::Error::Locked { .. })) => return Ok(false),
+            lock => self.lock = lock?,
         }
+        Ok(true)
     }
 }
 

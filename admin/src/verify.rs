@@ -250,8 +250,7 @@ impl Report {
     /// snapshot.
     fn compare(&mut self, store: &OfflineStore, has_manifest: bool) {
         let Some(flushed) = self.flushed else { return };
-        let first = self.first;
-        let last = self.last;
+        let Report { first, last, .. } = *self;
 
         // Without tables, the log must start at the first position.
         if !has_manifest && first > 1 {

@@ -36,8 +36,7 @@ impl ReportFile {
         // A temporary file is private by default. A report gets the usual mode, less the umask.
         // Use the same directory, because a rename cannot cross file systems.
         let file = crate::builder_with_mode(0o666).tempfile_in(path.with_file_name(""));
-        let refused = |source| Error::Path { operation: "create", path: path.into(), source };
-        Ok(ReportFile { file: file.map_err(refused)?, path: path.into() })
+        Ok(ReportFile { file: file.map_err(Error::path("create", path))?, path: path.into() })
     }
 
     /// Writes the page. `style` is added to the common style sheet, and `body` follows the title.

@@ -32,12 +32,9 @@ pub(super) fn run(args: &CreateArgs) -> Result<bool> {
     }
 
     // The server has another working directory.
-    let absolute = |url: &String| {
-        if url.contains("://") {
-            url.clone()
-        } else {
-            std::path::absolute(url).map_or(url.clone(), |path| path.display().to_string())
-        }
+    let absolute = |url: &String| match std::path::absolute(url) {
+        Ok(path) if !url.contains("://") => path.display().to_string(),
+        _ => url.clone(),
     };
     let url = args.to.as_ref().map(absolute);
     let bar = progress_bar(*json);

@@ -100,11 +100,8 @@ pub(super) fn prune(args: &PruneArgs) -> Result<bool> {
     }
 
     let mut archives = Vec::new();
-    for (archive, pruned) in results {
+    for (archive, Pruned { expired, kept, objects, .. }) in results {
         let url = archive.url();
-        let expired = pruned.expired;
-        let kept = pruned.kept;
-        let objects = pruned.objects;
         if !target.json {
             let verb = if *dry_run { "would delete" } else { "deleted" };
             let backups = counted(expired.len(), "backup");

@@ -24,8 +24,7 @@ pub(crate) fn export(args: &ExportArgs) -> ExitCode {
 /// Writes the intact keys of `source` to `path`, and changes nothing in its directory. Returns the
 /// names of the other databases, and what the file lacks.
 fn salvage(source: &DirectorySource<'_>, path: &Path) -> Result<(Vec<String>, LeftOut)> {
-    let dir = source.dir;
-    let name = source.database;
+    let DirectorySource { dir, database: name, without_peers } = *source;
     let refused = |reason: &dyn std::fmt::Display| Error::Refused {
         reason: format!("cannot export {}: {reason}", dir.display()),
     };
@@ -35,7 +34,7 @@ fn salvage(source: &DirectorySource<'_>, path: &Path) -> Result<(Vec<String>, Le
     }
 
     let layout = if store.is_of_node() {
-        salvage::node_layout(&store.scratch_disk(), dir, &store.groups()?, source.without_peers)
+        salvage::node_layout(&store.scratch_disk(), dir, &store.groups()?, without_peers)
     } else {
         salvage::standalone_layout(&*store.scratch_disk(), dir)
     };

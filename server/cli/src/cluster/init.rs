@@ -5,7 +5,6 @@
 
 use std::time::{Duration, Instant};
 
-use clap::Args;
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::outln;
 use strandline_server::monitor::status::Snapshot;
@@ -17,15 +16,8 @@ use super::query::is_transient;
 const FOUNDING_MAX: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Found a cluster on a waiting node, without the other nodes in its `join` setting.
-#[derive(Debug, Args)]
-pub(crate) struct InitArgs {
-    #[command(flatten)]
-    target: Target,
-}
-
 /// Returns whether the node belongs to a cluster afterwards.
-pub(super) fn run(InitArgs { target }: &InitArgs) -> Result<bool> {
+pub(super) fn run(target: &Target) -> Result<bool> {
     let before = target.cluster_snapshot()?;
     target.order_plain("MEMBER INIT")?;
 

@@ -30,7 +30,7 @@ pub(crate) enum Command {
     /// Bring the keys with a prefix back to one group, or cancel `cluster spread`.
     Gather(spread::GatherArgs),
     /// Found a cluster on a waiting node, without the other nodes in its `join` setting.
-    Init(init::InitArgs),
+    Init(Target),
     /// Move slots to another group, or cancel a move.
     Move(slots::MoveArgs),
     /// Rebuild a cluster that has lost a majority for good. Acknowledged writes can be lost.
@@ -71,7 +71,7 @@ pub(crate) fn run(command: &Command) -> ExitCode {
             error::exit("cluster certificates", certificates::make(args))
         }
         Command::Gather(args) => error::exit("cluster gather", spread::gather(args)),
-        Command::Init(args) => error::exit("cluster init", init::run(args)),
+        Command::Init(target) => error::exit("cluster init", init::run(target)),
         Command::Move(args) => error::exit("cluster move", slots::run(args)),
         Command::Recover(args) => error::exit("cluster recover", recover::recover(args)),
         Command::Remove(args) => error::exit("cluster remove", remove::run(args)),

@@ -87,17 +87,13 @@ impl SignalHandler {
     fn stop(&self, signal: &str) {
         tracing::info!("received {signal}, shutting down");
         self.is_stopping.store(true, Ordering::SeqCst);
-        match self.server() {
+        let Some(server) = self.server() else {
             // The store is still opening. Recovery is crash-safe, so there is no need to wait.
-            None => {
-                logging::flush();
-                std::process::exit(0)
-            }
-            Some(server) => {
-                if let Some(server) = server.upgrade() {
-                    server.stop();
-                }
-            }
+            logging::flush();
+            std::process::exit(0)
+        };
+        if let Some(server) = server.upgrade() {
+            server.stop();
         }
     }
 
