@@ -5,15 +5,14 @@
 //! the application goes on writing. The names of the keys are therefore compared. If most are gone,
 //! the earlier file is kept as `FILE.earlier-N`, which no later export replaces.
 
-use std::hash::{BuildHasher, RandomState};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::interrupt;
-use strandline_redis::rdb::{Record, Writer};
+use strandline_redis::rdb::Writer;
 
-use crate::import::{Options, Snapshot, now_ms};
+use crate::import::{Options, Snapshot, absent_from, now_ms};
 
 /// Refuses to replace anything but an earlier export. With `export` typed in place of `import`, the
 /// file may be the only copy of a Redis.
@@ -56,17 +55,8 @@ pub(super) fn keep_if_needed(
 
 /// Returns whether the `snapshots` lack more than half of the unexpired keys in the file at `path`.
 fn is_needed(path: &Path, options: &Options, snapshots: &[Snapshot]) -> Result<bool> {
-    // The names could take too much memory, and a collision miscounts only one key.
-    let hasher = RandomState::new();
-    let hash = |record: &Record<'_>| hasher.hash_one((record.database, &*record.key));
-    let mut hashes = Vec::new();
-    for snapshot in snapshots {
-        snapshot.read("listing", options, |record| {
-            hashes.push(hash(&record));
-            Ok(())
-        })?;
-    }
-    hashes.sort_unstable();
+    // A collision of hashes miscounts only one key.
+    let is_absent = absent_from(options, snapshots)?;
 
     let now_ms = now_ms();
     let mut unexpired = 0_u64;
@@ -75,7 +65,7 @@ fn is_needed(path: &Path, options: &Options, snapshots: &[Snapshot]) -> Result<b
     let read = earlier.read("comparing", options, |record| {
         if record.expire_ms.is_none_or(|expire_ms| expire_ms > now_ms) {
             unexpired += 1;
-            missing += u64::from(hashes.binary_search(&hash(&record)).is_err());
+            missing += u64::from(is_absent(record.database, &record.key));
         }
         Ok(())
     });

@@ -403,8 +403,7 @@ fn digest(value: Value<'_>) -> Result<Digest> {
     super::keys::decode(&value, |element| {
         match element {
             Element::String(bytes) if !bytes.is_empty() => {
-                let pieces = bytes.chunks(pieces::PIECE_LEN);
-                for piece in pieces {
+                for piece in bytes.chunks(pieces::PIECE_LEN) {
                     digest.add(Element::String(piece));
                 }
             }

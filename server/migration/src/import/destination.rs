@@ -35,7 +35,7 @@ use super::division::Division;
 use super::receipts::{PREFIX_LEN, Receipts, is_idempotent};
 use super::router::{Repeat, Request, Route, Router, field_of};
 use super::source::{Endpoint, Part};
-use super::{now_ms, refused};
+use super::{now_ms, pieces, refused};
 
 /// A wave is sent when its commands write about this many bytes.
 pub(super) const WAVE_LEN: usize = 1 << 20;
@@ -53,6 +53,11 @@ pub(super) type Command = Vec<Vec<u8>>;
 
 pub(super) fn command(arguments: &[&[u8]]) -> Command {
     arguments.iter().map(|argument| argument.to_vec()).collect()
+}
+
+/// Whether `command` has `word` at position `at`, in any letter case.
+pub(super) fn has_word(command: &Command, at: usize, word: &str) -> bool {
+    command.get(at).is_some_and(|found| found.eq_ignore_ascii_case(word.as_bytes()))
 }
 
 /// Returns the bytes that a command counts for in a wave.
@@ -249,10 +254,7 @@ impl Destination {
 
         // Unlike `MEMBER LIST`, this names the TLS ports to a TLS client. Every master has the
         // same sentinels.
-        let field = |instance: &Reply, name: &str| {
-            let pair = instance.items().as_chunks().0.iter().find(|[key, _]| text_of(key) == name);
-            pair.map(|[_, value]| text_of(value)).unwrap_or_default()
-        };
+        let field = |map, name: &str| pieces::field(map, name.as_bytes()).map_or_default(text_of);
         let masters = self.ask_any(&[b"SENTINEL", b"MASTERS"])?;
         let name = masters.items().first().map(|master| field(master, "name")).unwrap_or_default();
         let others = self.ask_any(&[b"SENTINEL", b"SENTINELS", name.as_bytes()])?;
@@ -428,13 +430,12 @@ impl Destination {
     fn check_database(&self, database: u64) -> Result<()> {
         let last = if self.is_sharded() { 0 } else { DATABASE_COUNT as u64 - 1 };
         if database <= last {
-            Ok(())
-        } else {
-            Err(refused(format!(
-                "the source uses database {database}, but the destination's last is {last}; move \
-                 those keys in the source"
-            )))
+            return Ok(());
         }
+        Err(refused(format!(
+            "the source uses database {database}, but the destination's last is {last}; move \
+             those keys in the source"
+        )))
     }
 
     /// Selects the database for later reads and writes.
@@ -495,9 +496,7 @@ impl Destination {
     pub(super) fn write_everywhere(&mut self, command: &Command) -> Result<()> {
         self.remove_receipts()?;
         let arguments: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
-        let is = |at: usize, word: &str| {
-            arguments.get(at).is_some_and(|found| found.eq_ignore_ascii_case(word.as_bytes()))
-        };
+        let is = |at, word: &str| has_word(command, at, word);
         // A sharded server has one database, and explains that best itself.
         if self.is_sharded() && is(0, "swapdb") {
             return self.ask_any(&arguments).map(drop);
@@ -584,10 +583,8 @@ impl Destination {
         if self.wave.is_empty() {
             return Ok(());
         }
-        if self
-            .marker
-            .as_ref()
-            .is_some_and(|marker| marker.checked.elapsed() >= MARKER_CHECK_INTERVAL)
+        if let Some(marker) = &self.marker
+            && marker.checked.elapsed() >= MARKER_CHECK_INTERVAL
         {
             self.check_marker()?;
         }
@@ -747,9 +744,8 @@ impl Destination {
     }
 
     fn check_marker(&mut self) -> Result<()> {
-        let Some(key) = self.marker.as_ref().map(|marker| marker.key.clone()) else {
-            return Ok(());
-        };
+        let Some(Marker { key, .. }) = &self.marker else { return Ok(()) };
+        let key = key.clone();
         let found = self.read_marker(&key)?;
         if let Some(marker) =
             self.marker.as_mut().filter(|marker| Some(&marker.value) == found.as_ref())

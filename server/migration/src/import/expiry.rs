@@ -32,7 +32,7 @@ use strandline_replication::cluster::SlotSet;
 
 use super::destination::{Command, Destination, SCAN_COUNT, command, quote, scanned, successful};
 use super::keys::undecodable;
-use super::{now_ms, refused};
+use super::{destination, now_ms, refused};
 
 /// The commands of [`restore_fields`], in a form that changes nothing.
 pub(super) const RESTORE_FIELDS_PROBES: [&str; 4] =
@@ -131,9 +131,7 @@ pub(super) fn postpone_fields(record: &Record<'_>) -> Result<Option<Vec<u8>>> {
 /// Postpones the times of hash fields in a replicated command, and returns whether it has any. Both
 /// servers replicate only absolute times in milliseconds.
 fn postpone_fields_in(command: &mut Command) -> Result<bool> {
-    let is = |at: usize, word: &str| {
-        command.get(at).is_some_and(|argument| argument.eq_ignore_ascii_case(word.as_bytes()))
-    };
+    let is = |at, word: &str| destination::has_word(command, at, word);
     let number = |at: usize| u64::try_from(parse_integer(command.get(at)?)?).ok();
 
     let mut at = 2;

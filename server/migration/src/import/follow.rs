@@ -24,7 +24,7 @@ use strandline_redis::rdb::Record;
 use strandline_redis::resp::parse_integer;
 use strandline_replication::cluster::SlotSet;
 
-use super::destination::{Command, Destination, WAVE_LEN, broken, text_of};
+use super::destination::{Command, Destination, WAVE_LEN, broken, has_word, text_of};
 use super::extensions::Extensions;
 use super::places::Change;
 use super::resume::Progress;
@@ -384,7 +384,7 @@ pub(super) struct Follower<'a> {
 impl Follower<'_> {
     /// Follows a `SELECT`. Returns false for any other command.
     fn select(&mut self, command: &Command) -> bool {
-        let is_select = command.first().is_some_and(|name| name.eq_ignore_ascii_case(b"select"));
+        let is_select = has_word(command, 0, "select");
         if is_select {
             let database = command.get(1).and_then(|database| parse_integer(database));
             self.database = database.map_or(u64::MAX, i64::unsigned_abs);
@@ -438,7 +438,7 @@ impl Follower<'_> {
 
 /// Returns whether a command is `FUNCTION FLUSH` or `FUNCTION RESTORE payload FLUSH`.
 fn flushes_functions(command: &Command) -> bool {
-    [1, 3].iter().any(|at| command.get(*at).is_some_and(|word| word.eq_ignore_ascii_case(b"flush")))
+    has_word(command, 1, "flush") || has_word(command, 3, "flush")
 }
 
 /// Returns the key that a `RESTORE` with an absolute time creates. It may be too large for one

@@ -288,8 +288,7 @@ impl Writer<'_> {
     fn end_slice(&mut self) -> Result<()> {
         self.slice_len = 0;
         let slice = Some(std::mem::take(&mut self.slice)).filter(|slice| !slice.is_empty());
-        let commands = slice.into_iter().chain(self.field_times.drain(..));
-        for command in commands {
+        for command in slice.into_iter().chain(self.field_times.drain(..)) {
             self.destination.write(command, 0)?;
         }
         Ok(())

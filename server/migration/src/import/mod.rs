@@ -38,6 +38,7 @@ mod verify;
 mod watchdog;
 
 use std::collections::VecDeque;
+use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -554,6 +555,26 @@ impl Snapshot {
         bar.finish_and_clear();
         Ok(file)
     }
+}
+
+/// Returns a function that tells whether the `snapshots` lack a key of a database. It keeps only
+/// hashes, because the names could take too much memory, so it can mistake a key for present.
+pub(crate) fn absent_from(
+    args: &Options,
+    snapshots: &[Snapshot],
+) -> Result<impl Fn(u64, &[u8]) -> bool> {
+    let hasher = RandomState::new();
+    let mut hashes = Vec::new();
+    for snapshot in snapshots {
+        snapshot.read("listing", args, |record| {
+            hashes.push(hasher.hash_one((record.database, &*record.key)));
+            Ok(())
+        })?;
+    }
+    hashes.sort_unstable();
+    Ok(move |database: u64, key: &[u8]| {
+        hashes.binary_search(&hasher.hash_one((database, key))).is_err()
+    })
 }
 
 fn refused(reason: String) -> Error {

@@ -226,7 +226,7 @@ fn strings(array: &Reply) -> Vec<&[u8]> {
 }
 
 /// Returns a value from an array of names and values.
-fn field<'a>(map: &'a Reply, name: &[u8]) -> Option<&'a Reply> {
+pub(super) fn field<'a>(map: &'a Reply, name: &[u8]) -> Option<&'a Reply> {
     let mut pairs = map.items().as_chunks().0.iter();
     pairs.find_map(|[key, value]| (key.bytes() == Some(name)).then_some(value))
 }

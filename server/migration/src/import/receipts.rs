@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 
 use strandline_redis::encoding::slot::{SLOT_COUNT, slot_of};
 
-use super::destination::{Command, command, keys_of};
+use super::destination::{Command, command, has_word, keys_of};
 use super::division::Division;
 use super::router::{Repeat, Request, Route};
 
@@ -106,12 +106,11 @@ impl Receipts {
 
 /// Returns whether any series of such commands has the same effect if it runs twice.
 pub(super) fn is_idempotent(command: &Command) -> bool {
-    let is = |word: &[u8], name: &str| word.eq_ignore_ascii_case(name.as_bytes());
     match &command[0].to_ascii_uppercase()[..] {
         b"DEL" | b"UNLINK" | b"MSET" => true,
         b"PEXPIREAT" => command.len() == 3,
-        b"SET" => command.len() == 3 || command.len() == 5 && is(&command[3], "PXAT"),
-        b"RESTORE" => command.iter().skip(4).any(|option| is(option, "REPLACE")),
+        b"SET" => command.len() == 3 || command.len() == 5 && has_word(command, 3, "PXAT"),
+        b"RESTORE" => (4..command.len()).any(|at| has_word(command, at, "REPLACE")),
         _ => false,
     }
 }

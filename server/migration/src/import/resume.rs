@@ -10,8 +10,6 @@
 //! are. `FLUSHALL` removes it together with them. An export writes no marker, because its target
 //! must be fit for use at any moment. `docs/format/export-stream.md` describes the marker.
 
-use std::hash::{BuildHasher, RandomState};
-
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use strandline_cli_common::error::Result;
@@ -21,7 +19,7 @@ use strandline_redis::executor::postponed::{MARKER, Postponed};
 use super::destination::{Destination, MARKER_CHECK_INTERVAL, command, quote};
 use super::extensions::Positions;
 use super::watchdog::{Orders, Watchdog};
-use super::{Options, Snapshot, refused};
+use super::{Options, Snapshot, absent_from, refused};
 
 /// Identifies the history of a source. Its address does not, because that changes in a failover and
 /// stays when a server returns empty.
@@ -218,20 +216,8 @@ fn delete_stale(
     snapshots: &[Snapshot],
     destination: &mut Destination,
 ) -> Result<()> {
-    // The names could take too much memory. A collision leaves a key, which the comparison reports.
-    let hasher = RandomState::new();
-    let mut hashes = Vec::new();
-    for snapshot in snapshots {
-        snapshot.read("listing", args, |record| {
-            hashes.push(hasher.hash_one((record.database, &*record.key)));
-            Ok(())
-        })?;
-    }
-    hashes.sort_unstable();
-
-    delete_where(destination, |database, key| {
-        hashes.binary_search(&hasher.hash_one((database, key))).is_err()
-    })?;
+    // A collision of hashes leaves a key, which the comparison reports.
+    delete_where(destination, absent_from(args, snapshots)?)?;
     destination.write_everywhere(&command(&[b"FUNCTION", b"FLUSH"]))
 }
 
@@ -240,8 +226,7 @@ fn delete_where(
     is_stale: impl Fn(u64, &[u8]) -> bool,
 ) -> Result<()> {
     destination.scan_databases(|destination, database, keys| {
-        let stale = keys.iter().filter(|key| is_stale(database, key));
-        for key in stale {
+        for key in keys.iter().filter(|key| is_stale(database, key)) {
             destination.write(command(&[b"DEL", key]), 0)?;
         }
         Ok(())

@@ -284,8 +284,7 @@ impl Router {
             spares.push_back(address.to_owned());
             self.seed = self.seed.at(&spares[0]);
         }
-        let routes = self.routes.values_mut().filter(|route| *route == address);
-        for route in routes {
+        for route in self.routes.values_mut().filter(|route| *route == address) {
             *route = self.seed.to_string();
         }
     }

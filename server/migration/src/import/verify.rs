@@ -130,14 +130,10 @@ impl<'a> Verifier<'a> {
         }
 
         self.collected = Instant::now();
-        let mut quiet = Vec::new();
-        self.changed.retain(|place, at| {
-            let wait = if self.large.contains(place) { QUIET_IF_LARGE } else { QUIET };
-            let is_quiet = at.elapsed() >= wait;
-            quiet.extend(is_quiet.then(|| place.clone()));
-            !is_quiet
+        let quiet = self.changed.extract_if(.., |place, at| {
+            at.elapsed() >= if self.large.contains(place) { QUIET_IF_LARGE } else { QUIET }
         });
-        self.queue = batches(quiet);
+        self.queue = batches(quiet.map(|(place, _)| place));
     }
 
     /// Compares the next changed keys, or the next ones of the pass.
