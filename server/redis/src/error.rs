@@ -4,7 +4,6 @@
 //! [`Failure::Store`] is a fault of the node.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use crate::encoding::key::USER_KEY_LEN_MAX;
 pub use crate::encoding::malformed;
@@ -187,7 +186,12 @@ pub enum Failure {
 }
 
 /// The error for a request whose slot is not open in this group. The request was not executed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{} slot {slot} {}; the command was not executed",
+    if self.is_sealed { "TRYAGAIN" } else { "NOTOWNED" },
+    if self.is_sealed { "is being moved" } else { "does not belong to this group" }
+)]
 pub struct Closed {
     /// The slot of the request.
     pub slot: u16,
@@ -195,16 +199,3 @@ pub struct Closed {
     /// Otherwise it belongs to another group or to none.
     pub is_sealed: bool,
 }
-
-impl fmt::Display for Closed {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (code, reason) = if self.is_sealed {
-            ("TRYAGAIN", "is being moved")
-        } else {
-            ("NOTOWNED", "does not belong to this group")
-        };
-        write!(out, "{code} slot {} {reason}; the command was not executed", self.slot)
-    }
-}
-
-impl std::error::Error for Closed {}

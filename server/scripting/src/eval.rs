@@ -444,10 +444,7 @@ impl Scripts {
                 let call = call.args();
                 reply.map(3);
                 reply.field("name").bulk(call.at(1));
-                reply.field("command").array(call.len());
-                for word in call.from(0) {
-                    reply.bulk(word);
-                }
+                reply.field("command").bulks(call.from(0));
                 reply.field("duration_ms").unsigned(began.elapsed().as_millis() as u64);
             }
             None => reply.null(),

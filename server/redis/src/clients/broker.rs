@@ -20,7 +20,7 @@ use strandline_replication::cluster::SlotSet;
 use super::events::{Event, EventClass, Events};
 use super::message_feed::in_order;
 use super::patterns::{self, Patterns};
-use super::{Notice, NotifyFlags, lock};
+use super::{Notice, NotifyFlags, lock, wake};
 use crate::encoding::slot::slot_of;
 use crate::error::{CommandError, refuse, refuse_if};
 use crate::resp::{Protocol, Reply, encode_strings};
@@ -153,14 +153,6 @@ struct Queue {
     waker: Option<Waker>,
 }
 
-impl Queue {
-    fn wake(&mut self) {
-        if let Some(waker) = self.waker.take() {
-            waker.wake();
-        }
-    }
-}
-
 /// The way in which the messages of the groups reach a subscriber.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Supply {
@@ -219,7 +211,7 @@ fn cut_off(audience: Audience, recipients: &Recipients) {
     for queue in audience.queues(recipients) {
         let mut queue = lock(queue);
         queue.is_cut_off = true;
-        queue.wake();
+        wake(&mut queue.waker);
     }
 }
 
@@ -322,7 +314,7 @@ impl Registry {
                 queue.len = len + OVERHEAD;
                 queue.frames.push_back(Arc::clone(&frame));
             }
-            queue.wake();
+            wake(&mut queue.waker);
         }
     }
 }
@@ -639,7 +631,7 @@ impl Broker {
             for queue in Audience::OfReplicas.queues(recipients) {
                 let mut queue = lock(queue);
                 queue.moved.insert(name.clone());
-                queue.wake();
+                wake(&mut queue.waker);
             }
         }
     }

@@ -21,7 +21,7 @@ use std::task::{Context, Poll, Waker};
 use strandline_replication::cluster::SlotSet;
 
 use super::events::{Event, EventClass, Events};
-use super::{Message, NotifyFlags, Topic, lock};
+use super::{Message, NotifyFlags, Topic, lock, wake};
 use crate::encoding::number::{push_sized, push_varint, take_sized, take_varint};
 
 /// A feed ends if it holds more bytes than this. They fit into one message.
@@ -169,18 +169,14 @@ impl Queue {
         if self.has_ended || self.len > QUEUE_LEN_MAX {
             self.end();
         }
-        if let Some(waker) = self.waker.take() {
-            waker.wake();
-        }
+        wake(&mut self.waker);
     }
 
     fn end(&mut self) {
         self.has_ended = true;
         self.batches = VecDeque::new();
         self.len = 0;
-        if let Some(waker) = self.waker.take() {
-            waker.wake();
-        }
+        wake(&mut self.waker);
     }
 }
 

@@ -31,3 +31,10 @@ pub use waiters::{Delivery, Interrupt, Ticket, Waiter, Waiters};
 pub use window::Window;
 
 pub(crate) use strandline_disk::sync::lock;
+
+/// Wakes the task that has left its waker in `slot`, if there is one.
+fn wake(slot: &mut Option<std::task::Waker>) {
+    if let Some(waker) = slot.take() {
+        waker.wake();
+    }
+}

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Waker};
 
 use super::tracking::{KeyChange, QUEUE_LEN_MAX};
-use super::{Tracking, lock};
+use super::{Tracking, lock, wake};
 use crate::encoding::number::{push_sized, push_varint, take_sized, take_varint};
 
 // The tags of notices.
@@ -36,9 +36,7 @@ impl Relay {
         } else if *bytes != [EVERYTHING] {
             bytes.extend_from_slice(notices);
         }
-        if let Some(waker) = waker.take() {
-            waker.wake();
-        }
+        wake(waker);
     }
 
     /// Is ready when there is a notice.

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use super::events::{EventClass, Events};
-use super::lock;
+use super::{lock, wake};
 
 /// The most bytes in the table, whatever its other limits are.
 const TABLE_LEN_MAX: usize = 256 << 20;
@@ -78,9 +78,7 @@ impl Inbox {
     pub fn push(&self, message: Invalidation) {
         let mut queues = lock(&self.0);
         queues.own.push(message);
-        if let Some(waker) = queues.waker.take() {
-            waker.wake();
-        }
+        wake(&mut queues.waker);
     }
 
     /// Adds the invalidations that another connection redirects here. Returns false if this one has
@@ -90,9 +88,7 @@ impl Inbox {
         for message in messages {
             queues.redirected.push(message);
         }
-        if let Some(waker) = queues.waker.take() {
-            waker.wake();
-        }
+        wake(&mut queues.waker);
         !queues.is_closed
     }
 

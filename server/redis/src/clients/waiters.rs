@@ -18,7 +18,7 @@ use std::task::{Context, Poll, Waker};
 use strandline_engine::Index;
 
 use super::events::Events;
-use super::lock;
+use super::{lock, wake};
 use crate::encoding::databases::DATABASE_COUNT;
 
 /// The most bytes of recent replies that a replica keeps. That covers the second or two in which a
@@ -84,9 +84,7 @@ impl Waiter {
     fn wake<T>(&self, change: impl FnOnce(&mut Signal) -> T) -> T {
         let mut signal = lock(&self.0);
         signal.is_woken = true;
-        if let Some(waker) = signal.waker.take() {
-            waker.wake();
-        }
+        wake(&mut signal.waker);
         change(&mut signal)
     }
 }
@@ -244,9 +242,7 @@ impl Ticket {
     pub fn conclude(&self, is_interrupted: bool) {
         let mut signal = lock(&self.waiter.0);
         signal.is_interrupted.get_or_insert(is_interrupted);
-        if let Some(interrupter) = signal.interrupter.take() {
-            interrupter.wake();
-        }
+        wake(&mut signal.interrupter);
     }
 }
 

@@ -92,10 +92,7 @@ pub fn describe_subscribers(
             for name in names(topic)? {
                 matching.extend(budget.matches(glob, &name, false)?.then_some(name));
             }
-            reply.array(matching.len());
-            for name in &matching {
-                reply.bulk(name);
-            }
+            reply.bulks(&matching);
         }
         (b"numsub" | b"shardnumsub", len) => {
             reply.array(2 * (len - 2));
@@ -155,9 +152,8 @@ pub(crate) fn execute_in_entry(
             describe_subscribers(broker, covers_all_nodes, apply.budget(), args, reply)?
         }
         ("time", _) => {
-            reply.array(2);
-            reply.bulk((apply.time_ms / 1000).to_string().as_bytes());
-            reply.bulk((apply.time_ms % 1000 * 1000).to_string().as_bytes());
+            let time = [apply.time_ms / 1000, apply.time_ms % 1000 * 1000];
+            reply.bulks(time.map(|part| part.to_string()));
         }
         ("cluster", 3) if args.is(1, "keyslot") => reply.integer(slot_of(args.at(2)).into()),
         // As in Redis, these do not wait. The writes of the script are not even in the log yet.

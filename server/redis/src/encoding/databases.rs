@@ -198,9 +198,7 @@ impl Databases {
             return Err(malformed("machine state", reason));
         }
 
-        let u32_at = |at: usize| {
-            u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
-        };
+        let u32_at = |at: usize| u32::from_le_bytes(std::array::from_fn(|byte| bytes[at + byte]));
         let u64_at = |at: usize| u64::from(u32_at(at)) | u64::from(u32_at(at + 4)) << 32;
         let list = std::array::from_fn(|number| {
             let at = HEADER_LEN + number * DATABASE_LEN;

@@ -284,6 +284,16 @@ impl<'a> Reply<'a> {
         self.length(b'*', len);
     }
 
+    /// Writes an array of bulk strings.
+    pub fn bulks(
+        &mut self,
+        strings: impl IntoIterator<Item: AsRef<[u8]>, IntoIter: ExactSizeIterator>,
+    ) {
+        let strings = strings.into_iter();
+        self.array(strings.len());
+        strings.for_each(|string| self.bulk(string.as_ref()));
+    }
+
     /// Starts a set of `len` elements.
     pub fn set(&mut self, len: usize) {
         self.length(if self.protocol == Protocol::Resp2 { b'*' } else { b'~' }, len);
@@ -364,11 +374,7 @@ pub(super) fn on_one_line(byte: u8) -> u8 {
 /// Encodes an array of bulk strings, such as a request.
 pub(crate) fn encode_strings(strings: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let mut array = Reply::new(&mut bytes, Protocol::Resp2);
-    array.array(strings.len());
-    for string in strings {
-        array.bulk(string.as_ref());
-    }
+    Reply::new(&mut bytes, Protocol::Resp2).bulks(strings);
     bytes
 }
 
@@ -399,21 +405,7 @@ pub fn format_double(value: f64) -> String {
 
 /// Appends `value` in decimal. This is faster than going through `std::fmt`.
 pub(crate) fn push_decimal(out: &mut Vec<u8>, value: i64) {
-    let mut digits = [0; 20];
-    let mut at = digits.len();
-    let mut rest = value.unsigned_abs();
-    loop {
-        at -= 1;
-        digits[at] = b'0' + u8::try_from(rest % 10).expect("a digit fits in a byte");
-        rest /= 10;
-        if rest == 0 {
-            break;
-        }
-    }
-    if value < 0 {
-        out.push(b'-');
-    }
-    out.extend_from_slice(&digits[at..]);
+    out.extend_from_slice(value.format_into(&mut core::fmt::NumBuffer::new()).as_bytes());
 }
 
 #[cfg(test)]

@@ -73,10 +73,7 @@ impl<'a> ScanOptions<'a> {
 pub(crate) fn write_page(reply: &mut Reply<'_>, cursor: u64, strings: &[&[u8]]) -> Result {
     reply.array(2);
     reply.bulk(cursor.to_string().as_bytes());
-    reply.array(strings.len());
-    for string in strings {
-        reply.bulk(string);
-    }
+    reply.bulks(strings);
     Ok(())
 }
 
@@ -154,10 +151,7 @@ pub(super) fn keys(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
         }
         refuse_if(len > READ_REPLY_LEN_MAX, "ERR too many keys for one reply; use SCAN")?;
     }
-    reply.array(found.len());
-    for data_key in &found {
-        reply.bulk(key::user_key(data_key));
-    }
+    reply.bulks(found.iter().map(|data_key| key::user_key(data_key)));
     Ok(())
 }
 

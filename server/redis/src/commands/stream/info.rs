@@ -88,9 +88,7 @@ fn pending_summary(reader: &mut Reader<'_>, args: Args<'_>, reply: &mut Reply<'_
     }
     reply.array(counts.len());
     for (name, count) in counts {
-        reply.array(2);
-        reply.bulk(&name);
-        reply.bulk(count.to_string().as_bytes());
+        reply.bulks([&name[..], count.to_string().as_bytes()]);
     }
     Ok(())
 }
