@@ -103,16 +103,7 @@ struct Attempt {
 }
 
 /// Restores the archives of one store or cluster into `dir`.
-pub fn run(
-    archives: &[Archive],
-    dir: &Path,
-    point: &Point,
-    progress: &Progress,
-) -> Result<Outcome> {
-    run_keeping(Kept::All, archives, dir, point, progress)
-}
-
-/// Like [`run`], but `dir` needs room only for the groups that are `kept`, or else for the largest.
+/// It needs room only for the groups that are `kept`, or else for the largest.
 pub fn run_keeping(
     kept: Kept,
     archives: &[Archive],

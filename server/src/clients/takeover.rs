@@ -56,8 +56,7 @@ pub(crate) async fn write_all(
     stalled: Duration,
 ) -> std::io::Result<()> {
     while !bytes.is_empty() {
-        let written = tokio::time::timeout(stalled, output.write(bytes)).await;
-        match written.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))?? {
+        match tokio::time::timeout(stalled, output.write(bytes)).await?? {
             0 => return Err(std::io::ErrorKind::WriteZero.into()),
             count => bytes = &bytes[count..],
         }

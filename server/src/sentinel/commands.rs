@@ -90,9 +90,7 @@ pub(crate) fn sentinel(context: &mut Context<'_>, args: Args<'_>, reply: &mut Re
         ("get-master-addr-by-name", 3) => match master.and_then(|master| master.leader) {
             Some(leader) => {
                 let (host, port) = view.address(leader);
-                reply.array(2);
-                reply.bulk(host.as_bytes());
-                reply.bulk(port.as_bytes());
+                reply.bulks([host.as_bytes(), port.as_bytes()]);
             }
             None => reply.null_array(),
         },
@@ -124,10 +122,7 @@ pub(crate) fn role(core: &Core, reply: &mut Reply<'_>) {
     let masters = View::of(core, false).map(|view| view.masters).unwrap_or_default();
     reply.array(2);
     reply.bulk(b"sentinel");
-    reply.array(masters.len());
-    for master in &masters {
-        reply.bulk(master.name.as_bytes());
-    }
+    reply.bulks(masters.iter().map(|master| &master.name));
 }
 
 /// Returns whether the client's port has the section of `INFO` with this title.
@@ -165,8 +160,7 @@ fn list(reply: &mut Reply<'_>, instances: impl Iterator<Item = Fields>) {
 fn write_fields(reply: &mut Reply<'_>, fields: &Fields) {
     reply.map(fields.len());
     for (name, value) in fields {
-        reply.bulk(name.as_bytes());
-        reply.bulk(value.as_bytes());
+        reply.field(name).bulk(value.as_bytes());
     }
 }
 

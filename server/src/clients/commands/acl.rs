@@ -73,17 +73,17 @@ pub(crate) fn acl(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'
             None => reply.null(),
         },
         ("whoami", 2) => reply.bulk(user.map_or(DEFAULT_USER, |user| user.name()).as_bytes()),
-        ("users", 2) => strings(reply, users.all().iter().map(|user| user.name())),
+        ("users", 2) => reply.bulks(users.all().iter().map(|user| user.name())),
         ("list", 2) => {
-            strings(reply, users.all().iter().map(|user| format!("user {} {user}", user.name())));
+            reply.bulks(users.all().iter().map(|user| format!("user {} {user}", user.name())));
         }
-        ("cat", 2) => strings(reply, CATEGORIES.iter()),
+        ("cat", 2) => reply.bulks(CATEGORIES.iter()),
         ("cat", 3) => {
             let category = String::from_utf8_lossy(args.at(2)).to_ascii_lowercase();
             if !CATEGORIES.contains(&category.as_str()) {
                 return Err(error(format!("Unknown category '{category}'")));
             }
-            strings(reply, categories::names_in_category(&category).iter());
+            reply.bulks(categories::names_in_category(&category));
         }
         ("genpass", 2 | 3) => reply.bulk(generate_password(args)?.as_bytes()),
         ("dryrun", 4..) => {
@@ -115,13 +115,6 @@ pub(crate) fn acl(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'
     }
 
     Ok(Next::Continue)
-}
-
-fn strings(reply: &mut Reply<'_>, items: impl ExactSizeIterator<Item = impl AsRef<str>>) {
-    reply.array(items.len());
-    for item in items {
-        reply.bulk(item.as_ref().as_bytes());
-    }
 }
 
 /// Validates the name of a user that a command is about to change.
@@ -175,16 +168,13 @@ fn describe(user: &User, reply: &mut Reply<'_>) {
     let mut flags = vec![if user.is_enabled() { "on" } else { "off" }];
     flags.extend(user.passwords().is_none().then_some("nopass"));
     reply.map(3 + permissions(user).len());
-    reply.bulk(b"flags");
-    reply.set(flags.len());
+    reply.field("flags").set(flags.len());
     for flag in &flags {
         reply.bulk(flag.as_bytes());
     }
-    reply.bulk(b"passwords");
-    strings(reply, user.passwords().unwrap_or_default().iter());
+    reply.field("passwords").bulks(user.passwords().unwrap_or_default());
     describe_permissions(user, reply);
-    reply.bulk(b"selectors");
-    reply.array(user.selectors().len());
+    reply.field("selectors").array(user.selectors().len());
     for selector in user.selectors() {
         reply.map(permissions(selector).len());
         describe_permissions(selector, reply);
@@ -201,8 +191,7 @@ fn permissions(user: &User) -> Vec<(&'static str, String)> {
 
 fn describe_permissions(user: &User, reply: &mut Reply<'_>) {
     for (name, rules) in permissions(user) {
-        reply.bulk(name.as_bytes());
-        reply.bulk(rules.as_bytes());
+        reply.field(name).bulk(rules.as_bytes());
     }
 }
 
@@ -291,24 +280,16 @@ pub(crate) fn log(log: &mut VecDeque<Denial>, args: Args<'_>, reply: &mut Reply<
     reply.array(count);
     for denial in log.iter().take(count) {
         reply.map(7);
-        reply.bulk(b"count");
-        reply.count(denial.count);
+        reply.field("count").count(denial.count);
 
-        for (name, value) in [
-            ("reason", denial.reason.as_bytes()),
-            ("context", b"toplevel"),
-            ("object", &denial.object),
-            ("username", &denial.user),
-        ] {
-            reply.bulk(name.as_bytes());
-            reply.bulk(value);
-        }
+        reply.field("reason").bulk(denial.reason.as_bytes());
+        reply.field("context").bulk(b"toplevel");
+        reply.field("object").bulk(&denial.object);
+        reply.field("username").bulk(&denial.user);
 
         let age = Duration::from_millis(clock::now_ms().saturating_sub(denial.time_ms));
-        reply.bulk(b"age-seconds");
-        reply.double(age.as_secs_f64());
-        reply.bulk(b"client-info");
-        reply.bulk(denial.client.as_bytes());
+        reply.field("age-seconds").double(age.as_secs_f64());
+        reply.field("client-info").bulk(denial.client.as_bytes());
     }
     Ok(())
 }

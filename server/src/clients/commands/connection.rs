@@ -17,9 +17,7 @@ pub(crate) const REDIS_VERSION: &str = "7.4.0";
 pub(crate) fn ping(context: &mut Context<'_>, args: Args<'_>, reply: &mut Reply<'_>) -> Result {
     match args.len() {
         1 | 2 if context.state.is_listening() => {
-            reply.array(2);
-            reply.bulk(b"pong");
-            reply.bulk(args.get(1).unwrap_or_default());
+            reply.bulks([b"pong", args.get(1).unwrap_or_default()]);
         }
         1 => reply.simple("PONG"),
         2 => reply.bulk(args.at(1)),
@@ -180,28 +178,20 @@ fn greet(context: &Context<'_>, reply: &mut Reply<'_>) {
     let is_sentinel = context.state.is_sentinel;
     let zone = context.core.config().zone.clone();
     reply.map(6 + usize::from(!is_sentinel) + usize::from(!zone.is_empty()));
-    for (name, value) in [("server", "redis"), ("version", REDIS_VERSION)] {
-        reply.bulk(name.as_bytes());
-        reply.bulk(value.as_bytes());
-    }
-    reply.bulk(b"proto");
-    reply.integer(if context.state.protocol == Protocol::Resp3 { 3 } else { 2 });
-    reply.bulk(b"id");
-    reply.unsigned(context.client.id);
+    reply.field("server").bulk(b"redis");
+    reply.field("version").bulk(REDIS_VERSION.as_bytes());
+    reply.field("proto").integer(if context.state.protocol == Protocol::Resp3 { 3 } else { 2 });
+    reply.field("id").unsigned(context.client.id);
     let role = if context.core.role.is_copy() { "replica" } else { "master" };
     let mode = if context.state.shows_shards() { "cluster" } else { "standalone" };
-    let fields: &[_] =
-        if is_sentinel { &[("mode", "sentinel")] } else { &[("mode", mode), ("role", role)] };
-    for (name, value) in fields {
-        reply.bulk(name.as_bytes());
-        reply.bulk(value.as_bytes());
+    reply.field("mode").bulk(if is_sentinel { "sentinel" } else { mode }.as_bytes());
+    if !is_sentinel {
+        reply.field("role").bulk(role.as_bytes());
     }
-    reply.bulk(b"modules");
-    reply.array(0);
+    reply.field("modules").array(0);
 
     // Valkey's clients use this to read from a replica in their own zone.
     if !zone.is_empty() {
-        reply.bulk(b"availability_zone");
-        reply.bulk(zone.as_bytes());
+        reply.field("availability_zone").bulk(zone.as_bytes());
     }
 }

@@ -39,12 +39,7 @@ fn write_invalidation(reply: &mut Reply<'_>, message: &Invalidation) {
         reply.bulk(CHANNEL);
     }
     match message {
-        Invalidation::Keys(keys) => {
-            reply.array(keys.len());
-            for key in keys {
-                reply.bulk(key);
-            }
-        }
+        Invalidation::Keys(keys) => reply.bulks(keys),
         Invalidation::All => reply.null(),
     }
 }

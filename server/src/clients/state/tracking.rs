@@ -352,19 +352,13 @@ pub(crate) fn describe(context: &Context<'_>, reply: &mut Reply<'_>) {
         (options.is_broken, "broken_redirect"),
     ];
     let flags = flags.iter().filter(|(is_set, _)| *is_set);
-    let prefixes = tracker.iter().flat_map(|tracker| &tracker.prefixes);
+    let prefixes = tracker.map(|tracker| tracker.prefixes.iter()).unwrap_or_default();
 
     reply.map(3);
-    reply.bulk(b"flags");
-    reply.set(flags.clone().count());
+    reply.field("flags").set(flags.clone().count());
     for (_, name) in flags {
         reply.bulk(name.as_bytes());
     }
-    reply.bulk(b"redirect");
-    reply.integer(redirection(tracker.map(|tracker| tracker.options)));
-    reply.bulk(b"prefixes");
-    reply.array(prefixes.clone().count());
-    for prefix in prefixes {
-        reply.bulk(prefix);
-    }
+    reply.field("redirect").integer(redirection(tracker.map(|tracker| tracker.options)));
+    reply.field("prefixes").bulks(prefixes);
 }

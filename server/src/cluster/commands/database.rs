@@ -171,18 +171,14 @@ fn describe(map: &ClusterMap, name: &str, database: &Database, reply: &mut Reply
     let placements = map.groups_of(name).flat_map(|(_, plan)| &plan.replicas);
     let nodes: BTreeSet<u64> = placements.map(|placement| placement.node().0).collect();
     reply.map(6);
-    reply.bulk(b"name");
-    reply.bulk(name.as_bytes());
+    reply.field("name").bulk(name.as_bytes());
     let is_balanced = database.is_divided() && database.is_balanced;
     for (field, is_on) in [("sharded", database.is_sharded), ("balanced", is_balanced)] {
-        reply.bulk(field.as_bytes());
-        reply.bulk(if is_on { b"yes" } else { b"no" });
+        reply.field(field).bulk(if is_on { b"yes" } else { b"no" });
     }
-    reply.bulk(b"copies");
-    reply.count(database.copies.into());
+    reply.field("copies").count(database.copies.into());
     for (field, ids) in [("groups", groups), ("nodes", nodes)] {
-        reply.bulk(field.as_bytes());
-        reply.array(ids.len());
+        reply.field(field).array(ids.len());
         for id in ids {
             reply.unsigned(id);
         }

@@ -159,10 +159,7 @@ impl Topology {
         if master.master.is_some() {
             return Err(error("The specified node is not a master"));
         }
-        reply.array(self.replicas_of(master).count());
-        for node in self.replicas_of(master) {
-            reply.bulk(node.line().as_bytes());
-        }
+        reply.bulks(self.replicas_of(master).map(|node| node.line()).collect::<Vec<_>>());
         Ok(())
     }
 
@@ -195,14 +192,12 @@ impl Topology {
         reply.array(masters().count());
         for master in masters() {
             reply.map(2);
-            reply.bulk(b"slots");
-            reply.array(2 * master.slots.ranges().count());
+            reply.field("slots").array(2 * master.slots.ranges().count());
             let bounds = master.slots.ranges().flat_map(|range| [*range.start(), *range.end()]);
             for slot in bounds {
                 reply.count(slot.into());
             }
-            reply.bulk(b"nodes");
-            reply.array(1 + self.replicas_of(master).count());
+            reply.field("nodes").array(1 + self.replicas_of(master).count());
             master.fields(reply);
             for node in self.replicas_of(master) {
                 node.fields(reply);
@@ -244,21 +239,14 @@ impl Shown {
         let role = if self.master.is_some() { "replica" } else { "master" };
         let health = if self.health == Health::Down { "fail" } else { "online" };
         reply.map(7);
-        let mut field = |name: &str, value: std::result::Result<&str, u16>| {
-            reply.bulk(name.as_bytes());
-            match value {
-                Ok(text) => reply.bulk(text.as_bytes()),
-                Err(number) => reply.count(number.into()),
-            }
-        };
-        field("id", Ok(&self.entry.name));
-        field("port", Err(port));
-        field("ip", Ok(host));
-        field("endpoint", Ok(host));
-        field("role", Ok(role));
+        reply.field("id").bulk(self.entry.name.as_bytes());
+        reply.field("port").count(port.into());
+        reply.field("ip").bulk(host.as_bytes());
+        reply.field("endpoint").bulk(host.as_bytes());
+        reply.field("role").bulk(role.as_bytes());
         // A node has one log for each of its groups, so there is no single offset.
-        field("replication-offset", Err(0));
-        field("health", Ok(health));
+        reply.field("replication-offset").count(0);
+        reply.field("health").bulk(health.as_bytes());
     }
 }
 
@@ -320,9 +308,6 @@ pub(super) async fn keys(
         }
     };
 
-    reply.array(keys.len());
-    for key in &keys {
-        reply.bulk(key);
-    }
+    reply.bulks(&keys);
     Ok(())
 }

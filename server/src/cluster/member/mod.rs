@@ -63,10 +63,7 @@ pub(crate) fn member(context: &mut Context<'_>, args: Args<'_>, reply: &mut Repl
         let cluster = route.require()?.group().status().cluster.ok_or_else(standalone)?;
         let fit = |node: &NodeInfo| route.address(core, node.id, &node.address);
         let lines = lines(&cluster.nodes, &cluster.replica, fit);
-        reply.array(lines.len());
-        for line in &lines {
-            reply.bulk(line.as_bytes());
-        }
+        reply.bulks(&lines);
         return Ok(Next::Continue);
     }
 

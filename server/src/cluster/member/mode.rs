@@ -22,10 +22,7 @@ pub(crate) fn mode(node: &Node, args: Args<'_>, reply: &mut Reply<'_>) -> Result
         return Ok(super::propose(node, MapChange::SetMode(parse_change(args)?)));
     }
     let map = node.map().ok_or(CommandError::other("CLUSTERDOWN this node is fenced"))?;
-    reply.array(map.groups.len());
-    for (id, plan) in &map.groups {
-        reply.bulk(line(*id, plan).as_bytes());
-    }
+    reply.bulks(map.groups.iter().map(|(id, plan)| line(*id, plan)));
     Ok(Next::Continue)
 }
 
@@ -77,6 +74,6 @@ pub(crate) fn info(status: &ModeStatus, out: &mut String) -> std::fmt::Result {
     write!(out, "peer_bytes_sent:{}\r\n", status.bytes_sent)
 }
 
-fn join(nodes: impl IntoIterator<Item: Display>, separator: &str) -> String {
+pub(crate) fn join(nodes: impl IntoIterator<Item: Display>, separator: &str) -> String {
     nodes.into_iter().map(|node| node.to_string()).collect::<Vec<_>>().join(separator)
 }

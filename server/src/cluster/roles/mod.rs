@@ -15,6 +15,7 @@ use strandline_redis::resp::{Args, Reply};
 use strandline_replication::cluster::DEFAULT_DATABASE;
 use strandline_replication::{MemberRole, PeerState, PeerStatus, RecoveryStatus, Role};
 
+use super::member::mode::{self, join};
 use crate::clients::{Audience, Context, Next, Result, Wait, error};
 use crate::config::Target;
 use crate::core::Core;
@@ -264,18 +265,16 @@ pub(crate) fn info(
 
 /// Writes the fields about the cluster map and the failure detector.
 fn map_info(node: &Node, out: &mut String) -> std::fmt::Result {
-    fn list<'a>(ids: impl Iterator<Item = &'a NodeId>) -> String {
-        ids.map(NodeId::to_string).collect::<Vec<_>>().join(",")
-    }
     let map = node.map();
     let liveness = node.liveness();
     let datagrams = node.datagram_stats();
     let (version, checksum) = map.as_ref().map_or((0, 0), |map| (map.version, map.checksum()));
     write!(out, "map_version:{version}\r\nmap_checksum:{checksum:08x}\r\n")?;
-    write!(out, "map_acceptors:{}\r\n", list(map.iter().flat_map(|map| map.acceptors.keys())))?;
+    let acceptors = map.iter().flat_map(|map| map.acceptors.keys());
+    write!(out, "map_acceptors:{}\r\n", join(acceptors, ","))?;
     for health in [Health::Suspected, Health::Down] {
         let nodes = liveness.nodes.iter().filter(|(_, found)| **found == health);
-        write!(out, "nodes_{}:{}\r\n", health.name(), list(nodes.map(|(id, _)| id)))?;
+        write!(out, "nodes_{}:{}\r\n", health.name(), join(nodes.map(|(id, _)| id), ","))?;
     }
     for (name, count) in [
         ("sent", datagrams.sent),
@@ -361,7 +360,7 @@ fn group_info(feature: &Replicaof, audience: Audience<'_>, out: &mut String) -> 
         write!(out, "\r\n")?;
     }
     if let Some(status) = group.mode_status() {
-        super::member::mode::info(&status, out)?;
+        mode::info(&status, out)?;
     }
     write!(out, "master_failover_state:no-failover\r\n")?;
     write!(out, "master_replid:{}\r\nmaster_replid2:{}\r\n", core.run_id, "0".repeat(40))?;
