@@ -27,8 +27,9 @@ pub fn watch() -> Result<()> {
 
         let record = move || {
             let _ = FIRST_SIGNAL.compare_exchange(NO_SIGNAL, signal, Relaxed, Relaxed);
+            crate::output::note_signal();
         };
-        // SAFETY: The handler only changes an atomic. It does not allocate, lock or panic.
+        // SAFETY: The handler only changes atomics. It does not allocate, lock or panic.
         #[expect(unsafe_code, reason = "the standard library cannot handle signals")]
         let registered = unsafe { signal_hook_registry::register(signal, record) };
         registered.map_err(|source| Error::System { what: "signal handlers", source })?;

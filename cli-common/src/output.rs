@@ -12,6 +12,7 @@
 
 use std::fmt;
 use std::io::{self, ErrorKind, Write};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use strandline_disk::text::escaped;
 
@@ -19,6 +20,13 @@ use super::exit_codes::EXIT_CANNOT;
 
 /// A pipe that is ready for writing takes this many bytes without blocking (`PIPE_BUF`).
 const PIECE_LEN: usize = if cfg!(target_os = "linux") { 4096 } else { 512 };
+
+static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
+
+/// Limits the wait for a full pipe from now on. A signal handler may call this.
+pub(crate) fn note_signal() {
+    IS_INTERRUPTED.store(true, Relaxed);
+}
 
 /// Prints to standard output, like `print!`.
 #[macro_export]
@@ -78,7 +86,7 @@ fn printable(text: &str) -> String {
 /// waited for two seconds in all since then.
 #[cfg(unix)]
 fn has_room(output: &impl std::os::fd::AsFd) -> bool {
-    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+    use std::sync::atomic::AtomicU32;
 
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -91,7 +99,7 @@ fn has_room(output: &impl std::os::fd::AsFd) -> bool {
         let timeout = if has_given_up { Timespec { tv_sec: 0, tv_nsec: 0 } } else { POLL_TIME };
         match poll(&mut [PollFd::new(output, PollFlags::OUT)], Some(&timeout)) {
             Ok(0) if has_given_up => return false,
-            Ok(0) if crate::interrupt::check().is_err() => _ = LATE_POLLS.fetch_add(1, Relaxed),
+            Ok(0) if IS_INTERRUPTED.load(Relaxed) => _ = LATE_POLLS.fetch_add(1, Relaxed),
             Ok(0) | Err(rustix::io::Errno::INTR) => {}
             // If the descriptor is unusable, the write reports that.
             _ => return true,

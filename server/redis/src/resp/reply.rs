@@ -291,7 +291,9 @@ impl<'a> Reply<'a> {
     ) {
         let strings = strings.into_iter();
         self.array(strings.len());
-        strings.for_each(|string| self.bulk(string.as_ref()));
+        for string in strings {
+            self.bulk(string.as_ref());
+        }
     }
 
     /// Starts a set of `len` elements.
