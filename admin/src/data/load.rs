@@ -70,7 +70,9 @@ pub(super) fn run(args: &LoadArgs) -> Result<()> {
     let loaded = loader.load(bar.wrap_read(input), &args.file);
     bar.finish_and_clear();
     let Loader { pairs, expired, .. } = loader;
-    let closed = db.clone().close();
+    // Windows removes no file that a handle still has open.
+    drop(loader);
+    let closed = db.close();
 
     // The directory has only the empty store that this call has created.
     if is_new && matches!(loaded, Err(Error::Usage { .. } | Error::Path { .. })) {
