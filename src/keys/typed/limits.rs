@@ -129,6 +129,13 @@ mod tests {
 
     #[test]
     fn a_deep_key_or_value_is_refused_before_the_stack_ends() {
+        // Rust gives a thread 2 MiB. Unoptimised code for Windows has larger frames.
+        let stack_size = if cfg!(all(windows, debug_assertions)) { 4 << 20 } else { 2 << 20 };
+        let thread = std::thread::Builder::new().stack_size(stack_size);
+        thread.spawn(encode_deep_keys_and_values).unwrap().join().unwrap();
+    }
+
+    fn encode_deep_keys_and_values() {
         let deepest = term(DEPTH_MAX.into());
         AsValue::<Term>::to_value(&deepest).unwrap();
         AsKey::<Term>::to_key(&deepest).unwrap();
