@@ -459,7 +459,7 @@ impl Driver {
             // The failure detector uses the first stripe, and not that of this group.
             facts.is_unheard = !peers().any(|node| self.network.peers.is_connected(node));
             if self.free_memory.is_some_and(|(_, due)| now >= due) {
-                self.free_memory = Some((memory::left(), now + MEMORY_CHECK_INTERVAL));
+                self.free_memory = Some((memory::recently_left(), now + MEMORY_CHECK_INTERVAL));
             }
             facts.free_memory = self.free_memory.and_then(|(free, _)| free);
         }

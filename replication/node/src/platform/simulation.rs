@@ -33,7 +33,7 @@ pub fn install(simulation: &'static dyn Simulation) {
 }
 
 #[inline]
-pub(super) fn installed() -> Option<&'static dyn Simulation> {
+pub(crate) fn installed() -> Option<&'static dyn Simulation> {
     INSTALLED.get().copied()
 }
 

@@ -2,7 +2,7 @@
 //! and the server's connections hand them the reads that would block.
 //!
 //! All groups of the process share them. A thread is started only when a job finds none idle, so a
-//! process whose data fits in memory has none.
+//! process whose data fits in memory has at most the one that measures its free memory.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
