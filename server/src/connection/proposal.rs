@@ -455,7 +455,11 @@ impl Connection {
     /// Answers the first request, which may or may not have been executed.
     pub(super) fn fail_as_unknown(&mut self) {
         self.server.stats.unknown_outcomes.fetch_add(1, Ordering::Relaxed);
-        self.fail_first(UNKNOWN);
+        let delays = self.state.route.get().map(|store| store.group().delays());
+        match delays.map(|delays| delays.explain(Refusal::NoQuorum)) {
+            Some(cause @ Refusal::HungDisk(_)) => self.fail_first(&format!("{UNKNOWN}; {cause}")),
+            _ => self.fail_first(UNKNOWN),
+        }
     }
 
     /// Executes the first request, which is a read, on the committed state.
