@@ -60,7 +60,12 @@ pub(super) fn directives(text: &str) -> impl Iterator<Item = (usize, &str)> {
 /// Returns the settings and the syntax errors in `text`, in order. TOML ends at its first error.
 pub(super) fn parse(path: &Path, text: &str) -> Vec<Result<Assignment>> {
     if !is_toml(text) {
-        return parse_redis(path, text);
+        // A file of any name may have redis.conf syntax, so the name only selects the error.
+        let assignments = parse_redis(path, text);
+        let is_named_toml = path.extension().is_some_and(|extension| extension == "toml");
+        if !is_named_toml || assignments.iter().all(Result::is_ok) {
+            return assignments;
+        }
     }
     match parse_toml(path, text) {
         Ok(assignments) => assignments.into_iter().map(Ok).collect(),
@@ -272,6 +277,14 @@ mod tests {
             let found = parse(Path::new("f"), text).into_iter().map(Result::unwrap).map(show);
             assert_eq!(found.collect::<Vec<_>>().join(", "), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn a_malformed_file_named_toml_gets_the_error_of_toml() {
+        let path = Path::new("s.toml");
+        let found = parse(path, "```toml\ndir = \"data\"\nport = 1\n```\n");
+        assert!(matches!(found[..], [Err(ConfigError::Malformed { line: 1, .. })]), "{found:?}");
+        assert!(matches!(parse(path, "dir data\nport 1")[..], [Ok(_), Ok(_)]));
     }
 
     #[test]
