@@ -58,14 +58,20 @@ pub fn without_mark(secret: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Describes the first character in `line` that an editor shows as a space or not at all, but that
-/// does not separate words. Such characters come along when text is copied from a web page.
+/// does not separate words. Such characters come along when text is copied from a web page
+/// or a terminal.
 pub fn invisible(line: &str) -> Option<String> {
     let is_invisible = |character: &char| {
-        !character.is_ascii() && character.is_whitespace()
+        (character.is_whitespace() || character.is_control()) && !character.is_ascii_whitespace()
             || matches!(character, '\u{ad}' | '\u{200b}' | '\u{2060}' | '\u{feff}')
     };
     let found = line.chars().find(is_invisible)?;
-    let name = if found == '\u{a0}' { "a no-break space" } else { "an invisible character" };
+    let name = match found {
+        '\u{a0}' => "a no-break space",
+        '\u{1b}' => "an escape character",
+        _ if found.is_control() => "a control character",
+        _ => "an invisible character",
+    };
     Some(format!("it has {name} (U+{:04X}); type the line again", u32::from(found)))
 }
 
@@ -104,6 +110,14 @@ mod tests {
     fn an_endless_file_is_refused() {
         let error = read(io::repeat(b'#')).unwrap_err();
         assert!(error.to_string().contains("larger than 16 MiB"), "{error}");
+    }
+
+    #[test]
+    fn control_characters_are_named_unless_they_separate_words() {
+        let cause = invisible("\x1b[32muser default off\x1b[0m").unwrap();
+        assert!(cause.contains("an escape character (U+001B)"), "{cause}");
+        assert!(invisible("port\x7f 1").unwrap().contains("a control character (U+007F)"));
+        assert_eq!(invisible("port\t1\r"), None);
     }
 
     #[test]

@@ -80,6 +80,7 @@ fn an_error_names_its_cause_but_no_password() {
         ("user app on hunter2 ~* +@all", "rule 2 after the name"),
         ("user app on -hunter2", "rule 2 after the name"),
         ("user app on >hunter2\u{a0}~*", "no-break space"),
+        ("user app on >hunter2 allkeys\x1b[0m", "escape character"),
         ("requirepass\u{a0}hunter2", "no-break space"),
         ("requirepass\u{a0}= 'hunter2'", "no-break space"),
         ("port 1\u{200b}", "U+200B"),

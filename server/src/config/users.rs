@@ -29,8 +29,10 @@ impl Definitions {
 
     /// Adds `NAME RULE ...`. An error is its description.
     pub(super) fn add_user(&mut self, text: &str) -> std::result::Result<(), String> {
-        // It would make the following rules a part of a password.
-        if let Some(cause) = invisible(text) {
+        // It would make the following rules a part of a password. A control character that is not
+        // a space is valid in a password or a key pattern.
+        let is_valid = |character: char| character.is_control() && character != '\u{85}';
+        if let Some(cause) = invisible(&text.replace(is_valid, "")) {
             return Err(cause);
         }
 
@@ -43,7 +45,8 @@ impl Definitions {
                 Some(index) => format!("rule {} after the name is invalid: {reason}", index + 1),
                 None => format!("a rule is invalid: {reason}"),
             },
-        })?;
+        });
+        let user = user.map_err(|reason| invisible(text).unwrap_or(reason))?;
         match self.users.insert(name.to_owned(), user) {
             Some(_) => Err(format!("user {name} is defined twice")),
             None => Ok(()),
