@@ -392,7 +392,11 @@ fn broken_link(snapshot: &Snapshot) -> Option<String> {
 /// Operators wait for "All is well" before they stop the next one.
 fn transition(snapshot: &Snapshot) -> Option<String> {
     for NodeStatus { id, report, .. } in &snapshot.nodes {
-        let Some(report) = report else { return Some(format!("Node {id} has not answered.")) };
+        let Some(report) = report else {
+            return Some(format!(
+                "Node {id} is up but has not answered; if this lasts, check its disk and its load."
+            ));
+        };
         if let Some(reason) = &report.unready {
             let name = if *id == 0 { "This server".into() } else { format!("Node {id}") };
             return Some(format!("{name} is not ready, and says: {reason}."));
@@ -547,6 +551,10 @@ mod tests {
             ..Snapshot::default()
         };
         assert!(summary(&healthy).starts_with("All is well"));
+
+        let mut silent = healthy.clone();
+        silent.nodes.push(NodeStatus { id: 2, is_up: true, ..NodeStatus::default() });
+        assert!(summary(&silent).starts_with("Node 2 is up but has not answered; if this lasts"));
 
         let changes: [fn(&mut Snapshot); 8] = [
             |it| it.nodes[0].report.as_mut().unwrap().unready = Some("it hangs".into()),
