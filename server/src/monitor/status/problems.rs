@@ -207,6 +207,11 @@ fn explain(event: Event, snapshot: &Snapshot) -> Problem {
                               it. No restart is needed."
                 .into();
         }
+        Event::CheckFailed { node, ref check, .. } if check == "hung-disk" => {
+            if let Some(group) = hung_group(snapshot, node) {
+                problem.description.insert_str(0, &format!("group {group} cannot commit writes; "));
+            }
+        }
         Event::DiskLow { .. } => {
             problem.advice += &format!(" To grow, {}.", growth::step_for_room(snapshot));
         }
@@ -219,6 +224,19 @@ fn explain(event: Event, snapshot: &Snapshot) -> Problem {
         explain_full_disk(&mut problem, node, report);
     }
     problem
+}
+
+/// Returns a replicated group of `node` that has no majority without the voters whose disks hang.
+fn hung_group(snapshot: &Snapshot, node: u64) -> Option<u64> {
+    let hangs = |report: &NodeReport| report.failed_checks.contains_key("hung-disk");
+    let group = snapshot.groups.iter().find(|group| {
+        let voters = || group.members.iter().filter(|member| member.role != "learner");
+        let hung =
+            voters().filter_map(|voter| snapshot.report_of(voter.node)).filter(|it| hangs(it));
+        let count = voters().count();
+        count > 1 && 2 * hung.count() >= count && voters().any(|voter| voter.node == node)
+    })?;
+    Some(group.id)
 }
 
 /// Corrects the advice for a disk that refuses writes for another reason than a lack of space.
@@ -524,6 +542,24 @@ mod tests {
             "All is well for now, but the disk of node 2 is not durable: it is in memory.";
         assert_eq!(summary(&snapshot), expected);
         assert_eq!(snapshot.shown_to(None).summary, expected);
+    }
+
+    #[test]
+    fn a_group_cannot_commit_while_most_of_its_disks_hang() {
+        for (hung, expected) in [(1, "Node 1 is at risk"), (2, "Group 0 cannot commit writes; ")] {
+            let mut snapshot = Snapshot { groups: vec![GroupStatus::default()], ..<_>::default() };
+            snapshot.groups[0].leadership.leader_id = Some(3);
+            for id in 1..=3 {
+                let failure = (id <= hung).then(|| ("hung-disk".to_owned(), String::new()));
+                let failed_checks = failure.into_iter().collect();
+                let report = Some(NodeReport { failed_checks, ..NodeReport::default() });
+                snapshot.nodes.push(NodeStatus { id, is_up: true, report, ..<_>::default() });
+                snapshot.groups[0].members.push(Member { node: id, ..Member::default() });
+            }
+            snapshot.problems = find(&snapshot, Vec::new());
+
+            assert!(summary(&snapshot).starts_with(expected), "{}", summary(&snapshot));
+        }
     }
 
     /// Regression: each short absence of a limping follower restarted the wait for the alert.
