@@ -149,7 +149,7 @@ impl Scrubber {
         if !self.has_logged.swap(finding.is_some(), Ordering::Relaxed)
             && let Some(finding) = finding
         {
-            tracing::error!(finding, "a file of the store is corrupt; check the disk");
+            tracing::error!(%finding, "a file of the store is corrupt; check the disk");
         }
     }
 
