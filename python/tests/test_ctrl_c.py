@@ -35,10 +35,12 @@ def writes_on_this_thread(call: Callable[[], object]) -> bool:
 
 class CtrlC(Case):
     def test_a_paced_compaction_is_cancelled(self) -> None:
+        # Wine cannot remove a hard link to an open table, so these are cleaned up after the store.
+        checkpoints = [self.directory() for _ in range(2)]
         db = self.open(compaction_rate=1024)
-        for _ in range(2):
+        for checkpoint in checkpoints:
             db.update({b"%d" % key: os.urandom(100) for key in range(10_000)})
-            db.checkpoint(self.directory())
+            db.checkpoint(checkpoint)
         for call in (db.erase_deleted, db.compact_range):
             with self.interrupted():
                 call()
