@@ -231,8 +231,7 @@ fn hung_group(snapshot: &Snapshot, node: u64) -> Option<u64> {
     let hangs = |report: &NodeReport| report.failed_checks.contains_key("hung-disk");
     let group = snapshot.groups.iter().find(|group| {
         let voters = || group.members.iter().filter(|member| member.role != "learner");
-        let hung =
-            voters().filter_map(|voter| snapshot.report_of(voter.node)).filter(|it| hangs(it));
+        let hung = voters().filter(|voter| snapshot.report_of(voter.node).is_some_and(hangs));
         let count = voters().count();
         count > 1 && 2 * hung.count() >= count && voters().any(|voter| voter.node == node)
     })?;
