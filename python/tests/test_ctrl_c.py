@@ -7,6 +7,7 @@ import os
 import pathlib
 import re
 import signal
+import sys
 import time
 import unittest
 from collections.abc import Callable
@@ -17,6 +18,8 @@ from support import PATIENCE_S, Case, free_addresses, lone_node
 import strandline
 
 THREAD_IO = pathlib.Path("/proc/thread-self/io")
+# Wine shows that file too, but counts the messages to its own server as writes.
+COUNTS_WRITES = sys.platform == "linux" and THREAD_IO.exists()
 
 
 def after_ctrl_c(call: Callable[[], object]) -> None:
@@ -147,7 +150,7 @@ class LocalStore(Case):
             self.assertIn(count, (1, 2000))
             self.assertEqual([len(db), db[b"0001"]], [count, b"later"])
 
-    @unittest.skipUnless(THREAD_IO.exists(), "this system does not count the writes of a thread")
+    @unittest.skipUnless(COUNTS_WRITES, "this system does not count the writes of a thread")
     def test_the_main_thread_waits_for_the_disk_itself_only_in_a_quick_loop(self) -> None:
         db = self.open()
         calls: list[Callable[[], object]] = [
