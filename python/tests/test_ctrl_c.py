@@ -18,7 +18,7 @@ from support import PATIENCE_S, Case, free_addresses, lone_node
 import strandline
 
 THREAD_IO = pathlib.Path("/proc/thread-self/io")
-# Wine shows that file too, but counts the messages to its own server as writes.
+# Wine shows that file too, but its count includes the system calls that Wine makes for itself.
 COUNTS_WRITES = sys.platform == "linux" and THREAD_IO.exists()
 
 
