@@ -88,7 +88,8 @@ struct Woken {
     /// The library's threads take this lock too, but only briefly. A child of `fork` has new
     /// notifiers.
     numbers: Mutex<Vec<u64>>,
-    socket: TcpStream,
+    /// Writes take turns. Wine refuses one that overlaps another, even if the loop has read all.
+    socket: Mutex<TcpStream>,
 }
 
 #[pymethods]
@@ -105,7 +106,10 @@ impl Notifier {
         // SAFETY: as above.
         #[cfg(windows)]
         let socket = unsafe { std::os::windows::io::FromRawSocket::from_raw_socket(detached) };
-        Ok(Self(Arc::new(Woken { numbers: Mutex::default(), socket })))
+        // The pair is a TCP connection there, which would hold a byte until the last is acknowledged.
+        #[cfg(windows)]
+        TcpStream::set_nodelay(&socket, true)?;
+        Ok(Self(Arc::new(Woken { numbers: Mutex::default(), socket: Mutex::new(socket) })))
     }
 
     /// Returns the numbers that were woken since the last call. Read the socket first.
@@ -128,7 +132,7 @@ impl Wake for Ticket {
 
         // This fails only if the loop is gone, or has bytes to read already.
         if is_first {
-            let _ = (&self.notifier.socket).write_all(&[0]);
+            let _ = lock(&self.notifier.socket).write_all(&[0]);
         }
     }
 }
