@@ -60,7 +60,7 @@ impl DeletedRanges {
     pub(super) fn commit(
         mut self,
         store: &Arc<Store>,
-        mut commit: impl FnMut(Option<Reads>) -> Result<Position>,
+        mut commit: impl FnMut(Option<Box<Reads>>) -> Result<Position>,
     ) -> Result<Position> {
         let set =
             ReadSet::new(self.ranges.iter().map(|range| (range.keyspace, range.rows.clone())));
@@ -69,7 +69,7 @@ impl DeletedRanges {
         let expires = self.ranges.iter().any(|range| range.layout.expires());
         let mut attempt = |snapshot: &OpenSnapshot| {
             let reads = snapshot.reads(set.clone(), Deadline::NEVER, OnConflict::Wait)?;
-            match commit(reads.map(forbidding_puts)) {
+            match commit(reads.map(forbidding_puts).map(Box::new)) {
                 Err(Error::Conflict) if expires => Ok(None),
                 outcome => outcome.map(Some),
             }

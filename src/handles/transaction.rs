@@ -19,14 +19,14 @@ use std::time::{Duration, SystemTime};
 
 use rpds::RedBlackTreeSetSync;
 use strandline_disk::canary;
-use strandline_engine::{Direction, KeyspaceId, Read, Wanted};
+use strandline_engine::{self as engine, Direction, KeyspaceId, Op, Read, Wanted};
 
 use super::batch::Edit;
 use super::closure;
 use super::view::Source;
 use crate::keys::layout::Deadline;
 use crate::keys::merge::Merge;
-use crate::keys::overlay::{Layered, Overlay};
+use crate::keys::overlay::{self, Layered, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::store::cold_reads::Lookups;
@@ -188,9 +188,11 @@ pub(super) struct SharedReads {
 /// The state that a transaction shares with its iterators.
 #[derive(Default)]
 struct Workspace {
-    /// The overlay of the snapshot, followed by the transaction's own writes.
-    writes: Overlay,
-    keys_read: BTreeSet<(KeyspaceId, Vec<u8>)>,
+    /// The overlay of the snapshot, followed by the transaction's own writes except `unindexed`.
+    overlay: Overlay,
+    /// The writes since the last read. Most transactions end with writes that they never read.
+    unindexed: engine::Batch,
+    keys_read: BTreeSet<overlay::Key>,
     ranges_read: Vec<(KeyspaceId, Bounds)>,
     /// The bindings of the handles through which it has read.
     bindings: Bindings,
@@ -199,7 +201,7 @@ struct Workspace {
     /// The expiring rows that the transaction has put itself. No other transaction can see them
     /// expire, so reading them does not set `deadline`.
     own_deadlines: OwnDeadlines,
-    /// How often `writes` has returned to a savepoint.
+    /// How often `overlay` has returned to a savepoint.
     rollbacks: u64,
     /// In a command, the counter by which the leader tells that it does not hang.
     progress: Option<Arc<AtomicU64>>,
@@ -208,6 +210,22 @@ struct Workspace {
 }
 
 impl Workspace {
+    fn write(&mut self, op: &Op<'_>) {
+        if self.unindexed.push(*op).is_err() {
+            self.writes().apply(op);
+        }
+        self.note_progress();
+    }
+
+    /// Returns the overlay with all writes so far.
+    fn writes(&mut self) -> &mut Overlay {
+        for op in self.unindexed.ops() {
+            self.overlay.apply(&op);
+        }
+        self.unindexed.clear();
+        &mut self.overlay
+    }
+
     fn note_progress(&self) {
         if let Some(progress) = &self.progress {
             progress.fetch_add(1, Ordering::Relaxed);
@@ -294,7 +312,7 @@ impl Transaction {
     /// If `begun` is an error, all calls of the transaction fail with it.
     pub(super) fn of(store: &Arc<Store>, begun: Result<(Layered, u64)>) -> Self {
         let writes = begun.as_ref().map(|(snapshot, _)| snapshot.overlay.clone());
-        let workspace = Workspace { writes: writes.unwrap_or_default(), ..Workspace::default() };
+        let workspace = Workspace { overlay: writes.unwrap_or_default(), ..Workspace::default() };
         let time = store.read_time(begun.as_ref().ok().map(|(snapshot, _)| &*snapshot.view));
 
         let open = begun.map(|(snapshot, sequence)| OpenSnapshot {
@@ -541,15 +559,12 @@ impl Transaction {
         if checked.inspect_err(|error| self.note_error(error))?
             && let Edit::Put(key, ..) = &edit
         {
-            let row_key = keyspace.layout().row_key(key.clone()).into_owned();
-            lock(&self.workspace).keys_read.insert((keyspace.id_in(self.store())?, row_key));
+            let row_key = keyspace.layout().row_key(key.clone());
+            let read = overlay::key_of(keyspace.id_in(self.store())?, &row_key);
+            lock(&self.workspace).keys_read.insert(read);
         }
 
-        self.batch.add(keyspace, edit, |op| {
-            let mut workspace = lock(&self.workspace);
-            workspace.writes.apply(op);
-            workspace.note_progress();
-        })
+        self.batch.add(keyspace, edit, |op| lock(&self.workspace).write(op))
     }
 
     /// Marks the writes so far, so that [`rollback_to_savepoint`](Self::rollback_to_savepoint) can
@@ -567,11 +582,11 @@ impl Transaction {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn set_savepoint(&mut self) {
-        let workspace = lock(&self.workspace);
+        let mut workspace = lock(&self.workspace);
         self.savepoints.push(Savepoint {
             batch_len: self.batch.len(),
             batch_size: self.batch.size(),
-            writes: workspace.writes.clone(),
+            writes: workspace.writes().clone(),
             own_deadlines: workspace.own_deadlines.clone(),
         });
     }
@@ -591,7 +606,8 @@ impl Transaction {
         }
 
         let mut workspace = lock(&self.workspace);
-        workspace.writes = savepoint.writes;
+        workspace.overlay = savepoint.writes;
+        workspace.unindexed.clear();
         workspace.own_deadlines = savepoint.own_deadlines;
         workspace.rollbacks += 1;
         Ok(())
@@ -674,7 +690,7 @@ impl Transaction {
         drop(workspace);
 
         if needs_check {
-            write.reads = open.reads(set, deadline, on_conflict)?;
+            write.reads = open.reads(set, deadline, on_conflict)?.map(Box::new);
         }
         Ok((open, write))
     }
@@ -725,12 +741,12 @@ impl Transaction {
         key: &[u8],
     ) -> Option<Option<Value>> {
         let mut workspace = lock(&self.workspace);
-        let written = workspace.writes.get(keyspace, key);
+        let written = workspace.writes().get(keyspace, key);
         // The overlay of a speculative transaction also has the pending writes of others.
         let is_read = written.is_none() || open.is_speculative;
 
         // Reading a key again is no progress, or an endless loop would pass for a slow command.
-        if is_read && workspace.keys_read.insert((keyspace, key.to_vec())) {
+        if is_read && workspace.keys_read.insert(overlay::key_of(keyspace, key)) {
             workspace.note_progress();
         }
         written
@@ -809,7 +825,7 @@ impl Transaction {
         bounds: Bounds,
     ) -> Result<(Merge, ScanRecorder)> {
         let view = Arc::clone(&self.source(keyspace)?.snapshot.view);
-        let overlay = lock(&self.workspace).writes.clone();
+        let overlay = lock(&self.workspace).writes().clone();
         let merge = Merge::new(Layered { view, overlay }, keyspace, bounds.clone());
 
         let workspace = Arc::clone(&self.workspace);
@@ -858,7 +874,7 @@ impl ScanRecorder {
         if let Some(skipped) = merge.take_skipped()
             && self.rollbacks == workspace.rollbacks
         {
-            workspace.writes.skip(self.keyspace, skipped);
+            workspace.writes().skip(self.keyspace, skipped);
         }
 
         // The first step does not count, for the same reason as a key that is read again.

@@ -10,6 +10,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use rpds::RedBlackTreeMapSync as Map;
+use smallvec::SmallVec;
 use strandline_engine as engine;
 use strandline_engine::{Direction, KeyspaceId, Op, OpKind, Pair, Range, Read, ScanStep, View};
 
@@ -17,7 +18,12 @@ use super::merge::Merge;
 use super::range::Bounds;
 use crate::Value;
 
-type Key = (KeyspaceId, Vec<u8>);
+/// A short key is stored inline, so a lookup allocates nothing and follows no pointer to compare it.
+pub(crate) type Key = (KeyspaceId, SmallVec<[u8; 40]>);
+
+pub(crate) fn key_of(keyspace: KeyspaceId, key: &[u8]) -> Key {
+    (keyspace, SmallVec::from_slice(key))
+}
 
 /// Ranges that neither overlap nor touch. Maps the start of each to its end.
 #[derive(Clone, Default)]
@@ -29,8 +35,8 @@ impl RangeSet {
         if self.0.is_empty() {
             return None;
         }
-        let ((found, start), end) = self.0.range(..=(keyspace, key.to_vec())).next_back()?;
-        (*found == keyspace).then(|| Bounds { start: start.clone(), end: end.clone() })
+        let ((found, start), end) = self.0.range(..=key_of(keyspace, key)).next_back()?;
+        (*found == keyspace).then(|| Bounds { start: start.to_vec(), end: end.clone() })
     }
 
     fn covering(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Bounds> {
@@ -39,8 +45,8 @@ impl RangeSet {
 
     /// Returns the first range that starts at or after `key`.
     fn following(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Bounds> {
-        let ((found, start), end) = self.0.range((keyspace, key.to_vec())..).next()?;
-        (*found == keyspace).then(|| Bounds { start: start.clone(), end: end.clone() })
+        let ((found, start), end) = self.0.range(key_of(keyspace, key)..).next()?;
+        (*found == keyspace).then(|| Bounds { start: start.to_vec(), end: end.clone() })
     }
 
     fn insert(&mut self, keyspace: KeyspaceId, mut new: Bounds) {
@@ -56,7 +62,7 @@ impl RangeSet {
         }
 
         loop {
-            let next = self.0.range((keyspace, new.start.clone())..).next();
+            let next = self.0.range(key_of(keyspace, &new.start)..).next();
             let next =
                 next.filter(|((found, start), _)| *found == keyspace && reaches(&new, start));
             let Some((start, end)) = next else { break };
@@ -64,7 +70,7 @@ impl RangeSet {
             let start = start.clone();
             self.0.remove_mut(&start);
         }
-        self.0.insert_mut((keyspace, new.start), new.end);
+        self.0.insert_mut((keyspace, new.start.into()), new.end);
     }
 }
 
@@ -84,7 +90,8 @@ impl Overlay {
     pub(crate) fn apply(&mut self, op: &Op<'_>) {
         let bounds = match op.kind {
             OpKind::Put(value) => {
-                return self.puts.insert_mut((op.keyspace, op.key.to_vec()), value.to_vec().into());
+                let value = Value::tail_of(value.into(), 0);
+                return self.puts.insert_mut(key_of(op.keyspace, op.key), value);
             }
             OpKind::Delete => Bounds::of_key(op.key),
             OpKind::DeleteRange { end } => {
@@ -94,7 +101,7 @@ impl Overlay {
 
         // Reads prefer a put to a deletion, so the earlier puts in the range must go.
         while let Some((key, _)) = self.first_put(op.keyspace, &bounds, Direction::Forward) {
-            self.puts.remove_mut(&(op.keyspace, key));
+            self.puts.remove_mut(&(op.keyspace, key.into()));
         }
         self.skipped.insert(op.keyspace, bounds.clone());
         self.deleted.insert(op.keyspace, bounds);
@@ -103,7 +110,7 @@ impl Overlay {
     /// Returns the new value of `key`, which is `None` after a deletion, if the key was written.
     pub(crate) fn get(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Option<Value>> {
         if !self.puts.is_empty()
-            && let Some(value) = self.puts.get(&(keyspace, key.to_vec()))
+            && let Some(value) = self.puts.get(&key_of(keyspace, key))
         {
             return Some(Some(value.clone()));
         }
@@ -153,13 +160,13 @@ impl Overlay {
             return None;
         }
         // The engine never assigns the highest number to a keyspace.
-        let next_keyspace = (KeyspaceId(keyspace.0 + 1), Vec::new());
-        let end = bounds.end.clone().map_or(next_keyspace, |end| (keyspace, end));
-        let start = (keyspace, bounds.start.clone());
+        let next_keyspace = (KeyspaceId(keyspace.0 + 1), SmallVec::new());
+        let end = bounds.end.as_deref().map_or(next_keyspace, |end| key_of(keyspace, end));
+        let start = key_of(keyspace, &bounds.start);
 
         let mut puts = self.puts.range((Bound::Included(start), Bound::Excluded(end)));
         let first = if from == Direction::Forward { puts.next() } else { puts.next_back() };
-        first.map(|((_, key), value)| (key.clone(), value.clone()))
+        first.map(|((_, key), value)| (key.to_vec(), value.clone()))
     }
 }
 

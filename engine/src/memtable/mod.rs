@@ -47,6 +47,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGua
 
 use crossbeam_utils::CachePadded;
 use crossbeam_utils::sync::{ShardedLock, ShardedLockReadGuard};
+use smallvec::SmallVec;
 use strandline_disk::canary;
 
 use crate::table::hash;
@@ -235,14 +236,11 @@ impl Memtable {
     /// Inserts the puts and deletes of one entry. The last write to a key wins. `index` must be
     /// above the index of every reader.
     pub(crate) fn insert<'b>(&self, index: Index, ops: impl Iterator<Item = Op<'b>>) {
-        let mut ops = ops.filter(|op| !matches!(op.kind, OpKind::DeleteRange { .. }));
-        let Some(first) = ops.next() else { return };
-        match ops.next() {
-            // Most entries have one write, which needs no list.
-            None => self.insert_all(index, &[first]),
-            Some(second) => {
-                self.insert_all(index, &Vec::from_iter([first, second].into_iter().chain(ops)))
-            }
+        // Most entries have so few writes that the list needs no allocation.
+        let ops: SmallVec<[Op<'_>; 4]> =
+            ops.filter(|op| !matches!(op.kind, OpKind::DeleteRange { .. })).collect();
+        if !ops.is_empty() {
+            self.insert_all(index, &ops);
         }
     }
 

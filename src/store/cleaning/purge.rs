@@ -291,7 +291,7 @@ pub(super) fn append(
         forbids_puts: false,
         watch: OnceLock::new(),
     };
-    let write = Write { reads: Some(reads), ..Write::durable(Action::Batch(batch)) };
+    let write = Write { reads: Some(reads.into()), ..Write::durable(Action::Batch(batch)) };
     writer.append(Arc::new(write)).map(Some)
 }
 

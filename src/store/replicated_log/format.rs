@@ -130,8 +130,8 @@ pub(crate) fn is_request(kind: EntryKind) -> bool {
 
 /// Returns the key of the row with the stored reply to a request. The keys sort by number.
 #[expect(clippy::big_endian_bytes, reason = "the keys sort by number")]
-pub(crate) fn reply_key(request: Request) -> Vec<u8> {
-    [request.session, request.number].map(u64::to_be_bytes).concat()
+pub(crate) fn reply_key(request: Request) -> [u8; 16] {
+    (u128::from(request.session) << 64 | u128::from(request.number)).to_be_bytes()
 }
 
 /// Reverses [`reply_key`]. No other internal row has a key of that length.
@@ -384,7 +384,7 @@ impl Reply {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::new();
+        let mut out = Vec::with_capacity(size_of::<Self>() + self.detail.len());
         self.encode_into(&mut out);
         out
     }

@@ -51,7 +51,8 @@ pub(crate) struct Write {
     pub action: Action,
     pub durability: Durability,
     /// The reads that must still be valid at the commit. It is `None` for an unconditional write.
-    pub reads: Option<Reads>,
+    /// They are boxed, because a write is moved many times.
+    pub reads: Option<Box<Reads>>,
     /// The names that must not belong to other keyspaces at the commit.
     pub bindings: Bindings,
     /// The expiring keyspaces in which it deletes keys, and so may leave their index rows behind.

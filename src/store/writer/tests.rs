@@ -38,7 +38,7 @@ fn extend(writer: &Writer, (snapshot, sequence): (Layered, u64), key: &[u8]) -> 
     batch.put(KeyspaceId::DEFAULT, key, &vec![0; len + 1]).unwrap();
     let set = ReadSet::new([(KeyspaceId::DEFAULT, Bounds::of_key(key))].into_iter());
     let write = Write {
-        reads: Some(reads(set, (snapshot, sequence))),
+        reads: Some(reads(set, (snapshot, sequence)).into()),
         ..Write::durable(Action::Batch(batch))
     };
     writer.append(Arc::new(write)).unwrap()
@@ -72,7 +72,7 @@ fn a_result_that_depends_on_a_pending_write_waits_for_its_fsync() {
     let reads = reads(ReadSet::default(), writer.begin_speculative().unwrap());
     let reads = Reads { is_speculative: true, on_conflict: OnConflict::FailAtOnce, ..reads };
     let empty = Write::durable(Action::Batch(engine::Batch::new()));
-    let appended = writer.append(Arc::new(Write { reads: Some(reads), ..empty })).unwrap();
+    let appended = writer.append(Arc::new(Write { reads: Some(reads.into()), ..empty })).unwrap();
     writer.finish(appended).unwrap();
     assert_eq!(writer.engine.durable(), Index(1));
 }
@@ -85,7 +85,7 @@ fn an_old_transaction_is_validated_before_it_is_appended() {
         batch.delete(KeyspaceId::DEFAULT, b"result").unwrap();
         let set = ReadSet::new([(KeyspaceId::DEFAULT, Bounds::of_key(key))].into_iter());
         let reads = Some(reads(set, writer.begin().unwrap()));
-        Arc::new(Write { reads, ..Write::durable(Action::Batch(batch)) })
+        Arc::new(Write { reads: reads.map(Box::new), ..Write::durable(Action::Batch(batch)) })
     });
 
     // These keys exceed the 8 MiB of the history, so it forgets the write to `b`.

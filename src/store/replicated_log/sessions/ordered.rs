@@ -318,7 +318,7 @@ impl Session {
         }
 
         // The scan begins after the earlier deletions, and so passes none of their tombstones.
-        let key = |number| reply_key(Request { session: id, number });
+        let key = |number| reply_key(Request { session: id, number }).to_vec();
         let bounds = Bounds { start: key(self.stored.start), end: Some(key(end)) };
         let rows = bounds.pairs(changes, INTERNAL).take(count_max);
         let keys = rows.map(|row| row.map(|(key, _)| key)).collect::<Result<Vec<_>>>()?;
