@@ -95,10 +95,12 @@ fn a_store_with_an_outdated_manifest_loses_no_table() {
         [&|| Db::open(cluster.dir(0)), &|| cluster.open_with(1, cluster.options(1))];
 
     for (id, open) in (0..).zip(opens) {
+        // An open store may be deleting its old tables, so no other file is read.
         let named = |part: &str| -> Files {
-            let mut files = contents(&cluster.dir(id).join("groups/1/state"));
-            files.retain(|path, _| path.file_name().unwrap().to_string_lossy().contains(part));
-            files
+            let entries = std::fs::read_dir(cluster.dir(id).join("groups/1/state")).unwrap();
+            let entries = entries.map(Result::unwrap);
+            let named = entries.filter(|entry| entry.file_name().to_string_lossy().contains(part));
+            named.map(|entry| (entry.path(), std::fs::read(entry.path()).unwrap())).collect()
         };
         let db = open().unwrap();
         db.put("key", "old").unwrap();
