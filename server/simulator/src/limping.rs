@@ -85,7 +85,7 @@ impl Executor for ColdKeys {
         Ok(db.view())
     }
 
-    fn execute(&mut self, _: &View, work: Work<'_>, _: ReplyBuffer<'_>) -> Result<Progress> {
+    fn execute(&mut self, _: &Arc<View>, work: Work<'_>, _: ReplyBuffer<'_>) -> Result<Progress> {
         let Some(mut entry) = self.loaded.take(&work.requests[0]) else {
             self.loaded.insert(work.requests[0].clone());
             return Ok(Progress { load: Some(Box::new(|_| {})), ..Progress::default() });

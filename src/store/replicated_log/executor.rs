@@ -75,9 +75,6 @@ pub(super) struct CommandExecutor {
     /// The number of the current round. Its pending writes are forgotten once that round is
     /// applied.
     serial: u64,
-    /// The committed state, between `begin_round` and `execute`. It is `None` otherwise, because a
-    /// view keeps old files from being deleted.
-    view: Option<View>,
 }
 
 /// The round that is running.
@@ -95,14 +92,7 @@ struct Round {
 
 impl CommandExecutor {
     pub(super) fn new(handler: Arc<HandlerState>) -> Self {
-        Self {
-            handler,
-            sessions: None,
-            pending: PendingWrites::default(),
-            term: 0,
-            serial: 0,
-            view: None,
-        }
+        Self { handler, sessions: None, pending: PendingWrites::default(), term: 0, serial: 0 }
     }
 
     /// Returns the entry that is logged for a request.
@@ -294,17 +284,16 @@ impl Executor for CommandExecutor {
         }
 
         self.serial = serial;
-        self.view = Some(db.view());
         Ok(db.view())
     }
 
     fn execute(
         &mut self,
-        _: &View,
+        view: &Arc<View>,
         work: Work<'_>,
         _: ReplyBuffer<'_>,
     ) -> engine::Result<Progress> {
-        let view = Arc::new(self.view.take().expect("a round has one proposal"));
+        let view = Arc::clone(view);
         let time_ms = self.handler.machine.time_floor().lift(work.time_ms);
         let group_ms = work.time_ms;
         let mut round =
@@ -324,13 +313,6 @@ impl Executor for CommandExecutor {
         // The next round can run before this one is applied, and must not have an earlier time.
         self.handler.machine.time_floor().raise(round.time_ms);
         Ok(Progress { executed: entries.len(), has_written: true, load: None, entries })
-    }
-
-    fn end_round(&mut self, _: &mut Vec<u8>) -> bool {
-        self.view = None;
-
-        // `execute` has returned all entries, so the round adds none of its own.
-        false
     }
 
     fn held_len_max(&self) -> usize {

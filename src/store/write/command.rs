@@ -27,9 +27,6 @@ use crate::{CommandError, Error, Result};
 /// Unregistering a machine waits this long for its running command, which may never end.
 const UNREGISTER_WAIT: Duration = Duration::from_secs(5);
 
-/// An overlay with fewer pending bytes than this keeps at most this many of visible batches.
-const OBSOLETE_LEN_MAX: usize = 1 << 20;
-
 /// An encoded command, which receives its reply on its way through the store.
 pub(crate) struct Command {
     bytes: Vec<u8>,
@@ -276,8 +273,8 @@ impl PendingWrites {
         }
 
         // An overlay cannot drop single batches. Waiting until half of it is obsolete keeps the
-        // average cost of a batch constant. A small one waits longer, so most batches are added once.
-        if self.visible_len > self.len.max((4 * self.len).min(OBSOLETE_LEN_MAX)) {
+        // average cost of a batch constant.
+        if self.visible_len > self.len {
             self.visible_len = 0;
             self.overlay = Overlay::default();
             for (_, batch) in &self.batches {

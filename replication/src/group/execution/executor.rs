@@ -62,7 +62,12 @@ pub trait Executor: Send {
     /// # Errors
     ///
     /// A storage error.
-    fn execute(&mut self, view: &View, work: Work<'_>, reply: ReplyBuffer<'_>) -> Result<Progress>;
+    fn execute(
+        &mut self,
+        view: &Arc<View>,
+        work: Work<'_>,
+        reply: ReplyBuffer<'_>,
+    ) -> Result<Progress>;
 
     /// Whether the round is so large that it must end.
     fn is_full(&self) -> bool {

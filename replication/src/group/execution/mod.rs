@@ -912,7 +912,7 @@ mod tests {
             Ok(db.view())
         }
 
-        fn execute(&mut self, _: &View, _: Work<'_>, _: ReplyBuffer<'_>) -> Result<Progress> {
+        fn execute(&mut self, _: &Arc<View>, _: Work<'_>, _: ReplyBuffer<'_>) -> Result<Progress> {
             Ok(Progress::default())
         }
 

@@ -42,7 +42,7 @@ impl Running<'_> {
         self.executor.set_time_uncertainty(self.execution.time.uncertainty());
         let began_ms = self.execution.time.stamp_ms(began);
         let view = self.executor.begin_round(self.db, self.round.serial, began_ms);
-        let view = view.inspect_err(|_| self.fail_next())?;
+        let view = Arc::new(view.inspect_err(|_| self.fail_next())?);
         self.round.base = view.index();
 
         let mut now = began;
@@ -97,7 +97,7 @@ impl Running<'_> {
     }
 
     /// Executes or parks a proposal.
-    fn execute(&mut self, view: &View, mut queued: Queued, time_ms: u64) -> Result<()> {
+    fn execute(&mut self, view: &Arc<View>, mut queued: Queued, time_ms: u64) -> Result<()> {
         let Proposal { entries, waiter } = &mut queued.proposal;
         let must_wait = queued.parkings >= PARKINGS_MAX;
         let work = Work { requests: entries, origin: queued.origin, time_ms, must_wait };

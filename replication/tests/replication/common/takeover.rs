@@ -67,7 +67,7 @@ impl Executor for Machine {
         Ok(db.view())
     }
 
-    fn execute(&mut self, _: &View, work: Work<'_>, _: ReplyBuffer<'_>) -> Result<Progress> {
+    fn execute(&mut self, _: &Arc<View>, work: Work<'_>, _: ReplyBuffer<'_>) -> Result<Progress> {
         let (header, text) = work.requests[0].split_at(ENTRY_HEADER_LEN);
         let mut text = std::str::from_utf8(text).unwrap();
         self.0.health.begin_command(text.contains("again"));

@@ -1250,14 +1250,14 @@ impl Executor for RedisExecutor {
 
     fn execute(
         &mut self,
-        view: &View,
+        view: &Arc<View>,
         work: Work<'_>,
         reply: ReplyBuffer<'_>,
     ) -> Result<Progress, Error> {
         let before = self.draft.overlay.round_len();
         let messages = self.draft.effects.messages().len();
         let plain = ReplyBuffer { bytes: reply.bytes, format: reply.format & !REPORTS_WRITTEN };
-        let (progress, miss) = self.work([view, &view.without_waiting()], work, plain)?;
+        let (progress, miss) = self.work([&**view, &view.without_waiting()], work, plain)?;
         if reply.format & REPORTS_WRITTEN != 0 && progress.executed > 0 {
             let written = self.draft.overlay.round_len().saturating_sub(before);
             let has_published = self.draft.effects.messages().len() > messages;

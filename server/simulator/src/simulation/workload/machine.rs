@@ -264,7 +264,12 @@ impl Executor for RecordingExecutor {
         self.redis.begin_round(db, serial, time_ms)
     }
 
-    fn execute(&mut self, view: &View, work: Work<'_>, reply: ReplyBuffer<'_>) -> Result<Progress> {
+    fn execute(
+        &mut self,
+        view: &Arc<View>,
+        work: Work<'_>,
+        reply: ReplyBuffer<'_>,
+    ) -> Result<Progress> {
         let ReplyBuffer { bytes, format } = reply;
         let mut progress = self.redis.execute(view, work, ReplyBuffer { bytes, format })?;
         let request = fingerprint(&work.requests[0][ENTRY_HEADER_LEN..]);
