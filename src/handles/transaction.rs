@@ -1,7 +1,7 @@
 //! Transactions.
 //!
-//! A transaction keeps its writes twice: in a batch for the commit, and in an overlay through which
-//! it reads them. It also records the keys and ranges that it reads. The
+//! A transaction keeps its writes twice: in a batch for the commit, and in a copy that its next read
+//! moves into a sorted overlay. It also records the keys and ranges that it reads. The
 //! [`writer`](crate::store::writer) validates those, and explains why transactions are serializable
 //! and do not starve.
 //!
@@ -211,6 +211,7 @@ struct Workspace {
 
 impl Workspace {
     fn write(&mut self, op: &Op<'_>) {
+        // The transaction's batch has accepted `op`, so this fails only if `unindexed` is full.
         if self.unindexed.push(*op).is_err() {
             self.writes().apply(op);
         }
@@ -219,10 +220,9 @@ impl Workspace {
 
     /// Returns the overlay with all writes so far.
     fn writes(&mut self) -> &mut Overlay {
-        for op in self.unindexed.ops() {
+        for op in std::mem::take(&mut self.unindexed).ops() {
             self.overlay.apply(&op);
         }
-        self.unindexed.clear();
         &mut self.overlay
     }
 
