@@ -31,11 +31,11 @@ const REMEDIES: &[(&str, &str)] = &[
          `stale=True`",
     ),
     (
-        "'replicated', not 'embedded'; restore it with the program that wrote it",
+        "'replicated', not 'embedded'; restore it with `strandline::replicated::restore`",
         "'replicated', not 'embedded'; pass `replicated=True`",
     ),
     (
-        "'embedded', not 'replicated'; restore it with the program that wrote it",
+        "'embedded', not 'replicated'; restore it with `strandline::backup::restore`",
         "'embedded', not 'replicated'; leave out `replicated=True`",
     ),
     (

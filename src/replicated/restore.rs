@@ -3,7 +3,7 @@
 use std::ops::Deref;
 use std::path::Path;
 
-use strandline_backup::Restore;
+use strandline_backup::{REPLICATED, Restore};
 use strandline_engine::{Engine, EngineOptions, GroupId, Index};
 use strandline_node::backup::{Layout, replaying};
 
@@ -11,7 +11,6 @@ use crate::Position;
 use crate::backup::{
     Archive, Backup, Error, Point, Progress, Restored, Result, Target, disk_for_restore,
 };
-use crate::store::backups::REPLICATED;
 use crate::store::gap::{self, CopyKind};
 use crate::store::replicated_log::handler::RequestHandler;
 

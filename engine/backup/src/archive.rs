@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use strandline_engine::{GroupId, Index};
 
+use crate::archiver::{EMBEDDED, REPLICATED};
 use crate::error::unless_damaged;
 use crate::format::{
     self, BACKUPS, BackupId, CHUNKS, Invalid, Json, LOG, Manifest, Segment, SegmentName, TIPS, Tip,
@@ -83,11 +84,15 @@ impl Backup {
     /// Returns the error for a program of the kind `expected` that cannot restore this backup.
     #[doc(hidden)]
     pub fn of_another_program(&self, expected: &str) -> Error {
+        let (name, kind) = (self.name(), self.program());
+        let means = match kind {
+            EMBEDDED => "`strandline::backup::restore`",
+            REPLICATED => "`strandline::replicated::restore`",
+            _ => "the program that wrote it",
+        };
         Error::Incompatible(format!(
-            "backup {} is of a store of the kind '{}', not '{expected}'; restore it with the \
-             program that wrote it",
-            self.name(),
-            self.program()
+            "backup {name} is of a store of the kind '{kind}', not '{expected}'; restore it with \
+             {means}"
         ))
     }
 }

@@ -78,6 +78,9 @@ const HOLD_NOTHING: Index = Index(u64::MAX);
 /// The [program](Source::program) of a store that has no state machine.
 pub const EMBEDDED: &str = "embedded";
 
+/// The [program](Source::program) of the library's replicated stores.
+pub const REPLICATED: &str = "replicated";
+
 /// A store that can be backed up.
 pub trait Source: Send {
     /// The store's engine.

@@ -45,7 +45,7 @@ mod upload;
 mod verify;
 
 pub use archive::{Archive, Backup, Catalog};
-pub use archiver::{Archiver, Created, EMBEDDED, Embedded, GapMonitor, Source};
+pub use archiver::{Archiver, Created, EMBEDDED, Embedded, GapMonitor, REPLICATED, Source};
 pub use details::details_at;
 pub use error::{Error, Result};
 pub use format::Election;

@@ -30,11 +30,6 @@ use self::worker::Worker;
 use super::writer::Writer;
 use crate::{Problem, ProblemKind, Result, Severity};
 
-/// Each backup names the kind of program that wrote it, so that a restore can refuse the wrong
-/// kind. This is the name for replicated stores. Local ones use `EMBEDDED`.
-#[cfg(feature = "replicated")]
-pub(crate) const REPLICATED: &str = "replicated";
-
 /// New commits are archived at this interval. Each time adds an object to the target.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -260,7 +255,8 @@ pub(crate) fn open_archiver(
         let host = replica.real_host().map_err(|error| Error::InvalidInput(error.to_string()))?;
         let node = host.node();
         let no_login = Box::new(|| None);
-        return archiver(Some(node), host.group(), node.dir(), REPLICATED, target, no_login);
+        let program = strandline_backup::REPLICATED;
+        return archiver(Some(node), host.group(), node.dir(), program, target, no_login);
     }
 
     let archive = target.archive_of(Arc::clone(disk), dir, None, GroupId::FIRST)?;
