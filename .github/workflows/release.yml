@@ -63,7 +63,7 @@ jobs:
           target: ${{ matrix.target }}
           manylinux: ${{ matrix.manylinux }}
           rust-toolchain: "1.100"
-          args: --locked --profile dist --manifest-path python/Cargo.toml --out dist
+          args: --locked --manifest-path python/Cargo.toml --out dist
 
       - name: Test the wheel
         if: ${{ !endsWith(matrix.target, 'musl') }}
