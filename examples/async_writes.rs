@@ -6,7 +6,7 @@ use strandline::{Db, Error};
 async fn place_order(db: &Db, number: u32) -> Result<(), Error> {
     db.put_async(format!("order/{number:03}"), "placed").await?;
 
-    // Reads are synchronous, because they usually come from memory.
+    // The reads of this transaction block, but they usually come from memory.
     loop {
         let mut tx = db.transaction();
         let mut tally = tx.get(db, "tally")?.map_or(Vec::new(), |tally| tally.to_vec());
