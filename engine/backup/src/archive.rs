@@ -84,7 +84,8 @@ impl Backup {
     /// Returns the error for a program of the kind `expected` that cannot restore this backup.
     #[doc(hidden)]
     pub fn of_another_program(&self, expected: &str) -> Error {
-        let (name, kind) = (self.name(), self.program());
+        let name = self.name();
+        let kind = self.program();
         let means = match kind {
             EMBEDDED => "`strandline::backup::restore`",
             REPLICATED => "`strandline::replicated::restore`",
