@@ -147,7 +147,7 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         ("wal/recycled-groups-valid-again", 2),
         ("wal/checksum-not-verified", 275),
         ("engine/compaction-drops-needed", 0),
-        ("wal/position-not-covered", 1011),
+        ("wal/position-not-covered", 4395),
         ("engine/rewrite-drops-live-value", 63),
         ("wal/gap-acknowledged", 33),
         ("engine/block-verified-only-once", 466),
@@ -194,7 +194,7 @@ fn the_canaries_of_windows_are_caught_only_with_its_rules() {
     let _turn = take_turn();
 
     // Each search starts at a seed that has caught the canary before.
-    for (name, first) in [("disk/name-not-flushed", 2), ("disk/removal-not-flushed", 106)] {
+    for (name, first) in [("disk/name-not-flushed", 2), ("disk/removal-not-flushed", 139)] {
         let program = |seed| Program::from_seed(seed).aiming(Aim::LeastTried(Arc::default()));
         canary::switch_on(name);
         let found =
