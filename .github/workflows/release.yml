@@ -25,12 +25,12 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
       - run: .ci/release prepare ${{ !inputs.publish && '--trial' || '' }} "$RUNNER_TEMP/source"
       - run: tar -czf source.tar.gz --exclude=./target -C "$RUNNER_TEMP/source" .
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: source
           path: source.tar.gz
@@ -51,13 +51,13 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 90
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           name: source
       - run: tar -xzf source.tar.gz
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
-          python-version: "3.12"
+          python-version: "3.15"
       - uses: PyO3/maturin-action@v1
         with:
           target: ${{ matrix.target }}
@@ -75,7 +75,7 @@ jobs:
         run: >
           docker run --rm --init --volume "$PWD:/source" --workdir /source python:3.10-alpine
           sh -c 'pip install --no-index dist/*.whl && python -m unittest discover python/tests'
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: python-${{ matrix.target }}
           path: dist
@@ -86,19 +86,19 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           name: source
       - run: tar -xzf source.tar.gz
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
-          python-version: "3.12"
+          python-version: "3.15"
       - run: |
           python -m pip install 'maturin>=1.9.4,<2'
           maturin sdist --manifest-path python/Cargo.toml --out dist
           python -m pip install dist/*.tar.gz
           python -m unittest discover python/tests
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: python-sdist
           path: dist
@@ -111,7 +111,7 @@ jobs:
     # The first release waits for the registry's limit on new crates.
     timeout-minutes: 150
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
       - run: .ci/release publish
@@ -127,7 +127,7 @@ jobs:
     permissions:
       id-token: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           pattern: python-*
           merge-multiple: true
