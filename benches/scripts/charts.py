@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Draws the charts and tables of docs/performance.md from the JSON files in docs/benchmarks/.
+"""Draws the charts and tables of the performance pages from the JSON files in docs/benchmarks/.
 
 setup.json says how each of the other files was made; update.py writes them all. The results replace
-the text between the page's comments. A chart for which there are no figures is left out.
+the text between the comments of docs/performance.md and of the pages in docs/performance/. A chart
+for which there are no figures is left out.
 """
 
 import html
@@ -581,9 +582,11 @@ def main():
         content = blocks.pop(block[1], None) or "This has not been measured."
         return f"<!-- generated: {block[1]} -->\n\n{content}\n\n<!-- end -->"
 
-    page = RESULTS.parent / "performance.md"
-    page.write_text(re.sub(r"<!-- generated: (\S+) -->.*?<!-- end -->", fill, page.read_text(), flags=re.S))
-    assert not blocks, f"{page} has no place for {', '.join(blocks)}"
+    docs = RESULTS.parent
+    for page in [docs / "performance.md", *docs.glob("performance/*.md")]:
+        text = re.sub(r"<!-- generated: (\S+) -->.*?<!-- end -->", fill, page.read_text(), flags=re.S)
+        page.write_text(text if page.parent == docs else text.replace("](benchmarks/", "](../benchmarks/"))
+    assert not blocks, f"no performance page has a place for {', '.join(blocks)}"
 
 
 if __name__ == "__main__":

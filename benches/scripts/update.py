@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Takes the measurements of docs/performance.md, and redraws it.
+"""Takes the measurements of docs/performance.md and docs/performance/, and redraws those pages.
 
 It builds nothing. README.md in this folder says how to build the programs and install the peers.
 """
