@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::replicated::NodeOptions;
+use crate::api::replicated::NodeOptions;
 use crate::{Db, Options};
 
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -81,78 +81,68 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-#[cfg(feature = "backup")]
-pub mod backup;
-#[cfg(feature = "typed")]
-#[doc(hidden)]
-pub mod bindings;
-mod bulk;
-mod changes;
-mod db;
-mod error;
+mod api;
+mod commit;
 #[cfg(test)]
 mod fixture;
-mod handles;
-mod health;
 mod keys;
-mod keyspace_options;
-mod leadership;
-#[cfg(feature = "typed")]
-mod machine;
-#[cfg(feature = "metrics")]
-mod metrics;
-mod options;
-mod read_only;
-mod repair;
-#[cfg(feature = "replicated")]
-pub mod replicated;
-mod salvage;
-mod statistics;
+mod roles;
+mod state;
 mod store;
 mod test_scope;
 pub mod testing;
+mod types;
+mod upkeep;
+mod writer;
 
-#[doc(hidden)]
-pub use bulk::definition::Definition;
-pub use bulk::ingest::Ingestion;
 #[cfg(feature = "typed")]
 #[doc(hidden)]
-pub use bulk::recorded_types::{KeyForm, RecordedTypes};
-pub use changes::{Change, ChangeFeed, Commit, Position};
-pub use db::Db;
-pub use error::{CommandError, Error, Holder, Result, StorageError};
-pub use handles::async_iter::AsyncIter;
-pub use handles::batch::Batch;
-pub use handles::cursor::Cursor;
-pub use handles::iter::{Iter, Keys};
-pub use handles::keyspace::Keyspace;
-pub use handles::snapshot::Snapshot;
-pub use handles::transaction::Transaction;
-pub use handles::view::{Readable, View};
-pub use health::{Health, Problem, ProblemKind, Severity};
+pub use api::bindings;
+#[doc(hidden)]
+pub use api::bulk::definition::Definition;
+pub use api::bulk::ingest::Ingestion;
+#[cfg(feature = "typed")]
+#[doc(hidden)]
+pub use api::bulk::recorded_types::{KeyForm, RecordedTypes};
+pub use api::changes::{Change, ChangeFeed, Commit, Position};
+pub use api::db::Db;
+pub use api::handles::async_iter::AsyncIter;
+pub use api::handles::batch::Batch;
+pub use api::handles::cursor::Cursor;
+pub use api::handles::iter::{Iter, Keys};
+pub use api::handles::keyspace::Keyspace;
+pub use api::handles::snapshot::Snapshot;
+pub use api::handles::transaction::Transaction;
+pub use api::handles::view::{Readable, View};
+pub use api::leadership::{Leadership, LeadershipFeed};
+#[cfg(feature = "typed")]
+pub use api::machine::{Machine, MachineHandle};
+#[cfg(feature = "backup")]
+pub use api::operating::backup;
+#[cfg(feature = "metrics")]
+pub use api::operating::metrics::metrics;
+#[doc(hidden)]
+pub use api::operating::repair::cut_log;
+#[doc(hidden)]
+pub use api::operating::salvage::salvage_with;
+pub use api::operating::salvage::{LostRange, Salvaged, salvage};
+#[cfg(feature = "replicated")]
+pub use api::replicated;
 pub use keys::range::KeyRange;
 pub use keys::traits::{AsKey, AsPrefix, AsValue, Bytes, KeyType, ValueType};
-pub use leadership::{Leadership, LeadershipFeed};
-#[cfg(feature = "typed")]
-pub use machine::{Machine, MachineHandle};
-#[cfg(feature = "metrics")]
-pub use metrics::metrics;
-pub use options::Options;
 #[doc(hidden)]
-pub use read_only::copy_on_write;
+pub use roles::local::journal::{backups as journal_backups, discard as discard_journal};
 #[doc(hidden)]
-pub use repair::cut_log;
-#[doc(hidden)]
-pub use salvage::salvage_with;
-pub use salvage::{LostRange, Salvaged, salvage};
-pub use statistics::Statistics;
-#[doc(hidden)]
-pub use store::journal::{backups as journal_backups, discard as discard_journal};
+pub use roles::reader::copy_on_write;
 pub use strandline_engine::{
     BATCH_LEN_MAX, Durability, KEY_LEN_MAX, MemoryBudget, MemoryReservation, MemoryUsage,
     ThrottleCause, VALUE_LEN_MAX, Value,
 };
 pub use strandline_engine::{CachePriority, Compression};
+pub use types::error::{CommandError, Error, Holder, Result, StorageError};
+pub use types::health::{Health, Problem, ProblemKind, Severity};
+pub use types::options::Options;
+pub use types::statistics::Statistics;
 
 /// Compiles and runs the code in the README.
 #[cfg(doctest)]

@@ -25,7 +25,7 @@ use strandline_engine::KEYSPACE_NAME_LEN_MAX;
 
 use super::losses::Guard;
 use super::range::Bounds;
-use crate::error::StorageError;
+use crate::types::error::StorageError;
 use crate::{Error, KEY_LEN_MAX, Result, VALUE_LEN_MAX, Value};
 
 /// A data row is this tag and the key. Its value is the deadline and the value.

@@ -25,7 +25,7 @@ use strandline_disk::is_portable;
 use strandline_disk::pool::{Job, JobClass, Next, cores};
 use strandline_engine::{self as engine, KeyspaceId, PointRead, View, Wanted};
 
-use super::write::lock;
+use crate::commit::lock;
 use crate::{Error, Result, Value};
 
 /// The most reads in the queue, including those whose futures were dropped. Further ones wait for
@@ -278,7 +278,7 @@ mod tests {
     use strandline_disk::simulated::Random;
 
     use super::*;
-    use crate::store::journal::PageCache;
+    use crate::roles::local::journal::PageCache;
     use crate::testing::TestDisk;
     use crate::{Db, MemoryBudget, Options};
 

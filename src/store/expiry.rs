@@ -2,16 +2,16 @@
 //!
 //! A row whose deadline is after the time of the read is alive. Otherwise a writer
 //! [notes](strandline_engine::SeenExpired) that the key was seen as expired, and a read-only store
-//! [looks for a renewal](super::renewals).
+//! [looks for a renewal](crate::roles::reader::renewals).
 
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
 
 use strandline_engine::KeyspaceId;
 
-use super::Store;
-use super::renewals::Lapsed;
 use crate::keys::layout::{Deadline, Layout};
+use crate::roles::reader::renewals::Lapsed;
+use crate::store::Store;
 use crate::{Result, Value};
 
 /// The time of a read. It is fixed for a snapshot or a transaction.

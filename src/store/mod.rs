@@ -10,53 +10,12 @@
 //! ```
 //!
 //! An async write that need not wait goes to the writer on the caller's thread.
-//!
-//! | module | purpose |
-//! |---|---|
-//! | [`writer`] | orders, validates and groups all writes |
-//! | [`mod@write`] | the types that describe a write |
-//! | [`waiting`] | the periodic sync, and blocking that also works in a simulation |
-//! | [`queue`] | holds async writes until a background job commits them |
-//! | [`log`] | appends writes to the local or the replicated log |
-//! | [`listeners`] | wakes the change feeds of a local store |
-//! | [`journal`] | copies unsynced writes to the page cache, so that they survive a killed process |
-//! | `replicated_log` | carries the writes of a replicated store through its Raft group |
-//! | [`cold_reads`] | runs the async reads that need the disk in background jobs |
-//! | [`cleaning`] | deletes expired and abandoned data |
-//! | [`resume`] | lets a local store continue after a disk error |
-//! | [`backlog`] | the unfinished work of the cleaning, which the writer adds to |
-//! | [`catch_up`] | lets a read-only store follow the writer in another process |
-//! | [`clock`] | notices when the clock is set back, and keeps the time of commands from following it |
-//! | [`expiry`] | decides whether a key that a read has found has expired |
-//! | [`gap`] | keeps a checkpoint or a restored backup from using the positions of its original |
-//! | [`monitor`] | counts the commits, and finds and logs the problems of the store |
-//! | `backups` | takes the scheduled backups |
-//! | [`fork`] | keeps a forked child away from the store |
 
 pub(crate) mod async_scan;
-pub(crate) mod backlog;
-#[cfg(feature = "backup")]
-pub(crate) mod backups;
-pub(crate) mod catch_up;
-pub(crate) mod cleaning;
-pub(crate) mod clock;
 pub(crate) mod cold_reads;
 pub(crate) mod expiry;
-pub(crate) mod gap;
-pub(crate) mod journal;
-mod listeners;
-pub(crate) mod log;
-pub(crate) mod monitor;
-mod queue;
-mod renewals;
-#[cfg(feature = "replicated")]
-pub(crate) mod replicated_log;
-mod resume;
 #[cfg(test)]
 mod seen_expired_tests;
-pub(crate) mod waiting;
-pub(crate) mod write;
-pub(crate) mod writer;
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
@@ -70,23 +29,24 @@ use strandline_disk::pool::Job;
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read, View};
 
-use self::catch_up::{Files, Tail};
-use self::cleaning::purge;
-use self::clock::ClockWatch;
 use self::cold_reads::{ColdReads, Lookups};
 use self::expiry::ReadTime;
-use self::gap::Gap;
-use self::journal::{Journal, PageCache};
-use self::log::Log;
-use self::monitor::Monitor;
-use self::monitor::commits::Timer;
-use self::queue::Queue;
-use self::renewals::{Ahead, Lapsed, Renewals};
-use self::write::binding::Binding;
-use self::write::{Action, Write, lock};
-use self::writer::Writer;
+use crate::commit::binding::Binding;
+use crate::commit::{Action, Write, lock};
 use crate::keys::layout::Deadline;
 use crate::keys::losses::Losses;
+use crate::roles::Log;
+use crate::roles::local::journal::{Journal, PageCache};
+use crate::roles::reader::catch_up::{Files, Tail};
+use crate::roles::reader::renewals::{Ahead, Lapsed, Renewals};
+use crate::state::clock::ClockWatch;
+use crate::state::gap::Gap;
+use crate::upkeep::cleaning::feeds::Feeds;
+use crate::upkeep::cleaning::purge;
+use crate::upkeep::monitor::Monitor;
+use crate::upkeep::monitor::commits::Timer;
+use crate::writer::Writer;
+use crate::writer::queue::Queue;
 use crate::{Durability, Error, Options, Position, Result, Value};
 
 /// The most async transactions of a store that are retried at once. Each has a thread, which mostly
@@ -123,13 +83,13 @@ pub(crate) struct Store {
     /// Whether the job that deletes expired keys has been woken once. It then reschedules itself.
     is_purging: AtomicBool,
     /// Whether that job sleeps until the next deadline, so that a commit must wake it.
-    is_purger_resting: Arc<AtomicBool>,
+    pub(crate) is_purger_resting: Arc<AtomicBool>,
     /// Holds one item for each [`RetryPermit`].
     retries: (async_channel::Sender<()>, async_channel::Receiver<()>),
-    clock: ClockWatch,
+    pub(crate) clock: ClockWatch,
     /// Held while deleted values are being erased.
     erasure_turn: Mutex<()>,
-    feeds: cleaning::feeds::Feeds,
+    feeds: Feeds,
     /// The last position that a local store has recovered, if it had not been closed.
     recovered: Option<Position>,
     gap: Gap,
@@ -222,7 +182,7 @@ impl Store {
             retries: async_channel::bounded(RETRY_THREADS_MAX),
             clock: ClockWatch::default(),
             erasure_turn: Mutex::default(),
-            feeds: cleaning::feeds::Feeds::default(),
+            feeds: Feeds::default(),
             recovered,
             gap,
         })
@@ -240,7 +200,7 @@ impl Store {
         &self.erasure_turn
     }
 
-    pub(crate) fn feeds(&self) -> &cleaning::feeds::Feeds {
+    pub(crate) fn feeds(&self) -> &Feeds {
         &self.feeds
     }
 
@@ -263,7 +223,7 @@ impl Store {
 
     /// Returns this node's replica, if the store is replicated. This works on a closed store too.
     #[cfg(feature = "replicated")]
-    pub(crate) fn replica(&self) -> Option<&crate::store::replicated_log::ReplicatedLog> {
+    pub(crate) fn replica(&self) -> Option<&crate::roles::replica::ReplicatedLog> {
         match &self.access {
             Access::Writing { writer, .. } => writer.log().replica(),
             Access::Reading { .. } => None,
@@ -510,7 +470,7 @@ impl Store {
     /// Returns a number that no other call for this store returns, on any node or after a restart.
     pub(crate) fn new_token(&self) -> u64 {
         if !self.is_simulated {
-            return waiting::random();
+            return crate::state::waiting::random();
         }
 
         // A crash test must write the same bytes in every run. Its clock outlives the store.
@@ -633,7 +593,7 @@ impl Store {
             #[cfg(feature = "simulation")]
             Access::Writing { writer, .. } if self.is_in_cluster_test() => {
                 let mut appended = writer.append(write)?;
-                if let log::Appended::Proposed(ticket) = &mut appended {
+                if let crate::roles::Appended::Proposed(ticket) = &mut appended {
                     ticket.finished().await;
                 }
                 writer.finish(appended)
@@ -680,7 +640,7 @@ impl Store {
     }
 
     /// Stops the jobs that use the writer.
-    fn stop_jobs(&self) {
+    pub(crate) fn stop_jobs(&self) {
         let Access::Writing { purger, resumer, .. } = &self.access else { return };
         if let Some(job) = purger {
             job.stop();
@@ -815,19 +775,19 @@ pub(crate) struct Lifecycle {
     forks: u64,
     is_closed: AtomicBool,
     #[cfg(feature = "simulation")]
-    simulated_host: Option<Arc<dyn replicated_log::host::Host>>,
+    simulated_host: Option<Arc<dyn crate::roles::replica::host::Host>>,
 }
 
 #[cfg(feature = "simulation")]
 impl Lifecycle {
     /// Returns a lifecycle that shows each call to the host of `replica`, if that is simulated.
-    fn in_cluster_test(replica: &replicated_log::ReplicatedLog) -> Option<Arc<Self>> {
+    fn in_cluster_test(replica: &crate::roles::replica::ReplicatedLog) -> Option<Arc<Self>> {
         let host = Arc::clone(&replica.proposer().host);
         host.real().is_none().then(|| Arc::new(Self { simulated_host: Some(host), ..Self::new() }))
     }
 
     /// The destructors of a process that has crashed still run, and must not be held up.
-    fn running_host(&self) -> Option<&dyn replicated_log::host::Host> {
+    fn running_host(&self) -> Option<&dyn crate::roles::replica::host::Host> {
         self.simulated_host.as_deref().filter(|_| !self.is_closed.load(Ordering::Acquire))
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use strandline_disk::SimulatedDisk;
 use strandline_disk::simulated::Fault;
 
-use crate::store::journal::PageCache;
+use crate::roles::local::journal::PageCache;
 use crate::{Db, Keyspace, Result};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -72,7 +72,7 @@ fn a_reader_hides_the_key_and_an_erasure_accepts_the_file() {
     assert_eq!(keys(&db), ["long"]);
 
     let options = Db::options().read_only(true);
-    let reader = crate::read_only::open(disk.mount(), "/db".as_ref(), &options).unwrap();
+    let reader = crate::roles::reader::open(disk.mount(), "/db".as_ref(), &options).unwrap();
     assert_eq!(keys(&Db::of(reader.into())), ["long"]);
     db.erase_deleted().unwrap();
 }
@@ -127,7 +127,7 @@ fn a_key_that_was_seen_expired_stays_expired_in_a_cluster_of_one() {
     let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let address = address.to_string();
     let open = || {
-        let node = crate::replicated::NodeOptions::new(&address, &address).init(true);
+        let node = crate::api::replicated::NodeOptions::new(&address, &address).init(true);
         Db::options().replicated(node).open(dir.path()).unwrap()
     };
 

@@ -33,13 +33,14 @@ use std::time::{Duration, SystemTime};
 
 use strandline_disk::{Disk, SimulatedDisk};
 
-use crate::error::panic_message;
+use crate::commit::lock;
+use crate::roles::local::journal::PageCache;
+use crate::roles::reader;
 use crate::store::Store;
-use crate::store::cleaning::purge;
-use crate::store::journal::PageCache;
-use crate::store::write::lock;
 use crate::test_scope::{Substitute, log_id, resolve};
-use crate::{Db, Options, Result, read_only};
+use crate::types::error::panic_message;
+use crate::upkeep::cleaning::purge;
+use crate::{Db, Options, Result};
 
 #[doc(hidden)]
 pub use crate::test_scope::is_running;
@@ -122,7 +123,7 @@ impl TestDisk {
         let mut options = options.clone();
         options.is_simulated = true;
         if options.is_read_only {
-            return Ok(Db::of(read_only::open(self.mount(), path, &options)?.into()));
+            return Ok(Db::of(reader::open(self.mount(), path, &options)?.into()));
         }
 
         options.engine.background = false;

@@ -1,4 +1,4 @@
-//! The model of the library's write groups (`src/store/write/groups.rs`).
+//! The model of the library's write groups (`src/commit/groups.rs`).
 //!
 //! It has two permits, and two writes fill a group. The log is a list of the numbers of the writes.
 //! The model fails on a deadlock, on a write that is appended twice or not at all, on a writer that

@@ -12,7 +12,7 @@
 //!
 //! [`groups_model`] checks how the library's writers hand their writes to each other.
 
-#[path = "../../../src/store/write/groups.rs"]
+#[path = "../../../src/commit/groups.rs"]
 mod groups;
 mod groups_model;
 #[expect(dead_code, reason = "sealing is left to the engine's own tests")]

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use strandline_engine::KeyspaceId;
 
 use self::shape::{Kind, Shape};
-use crate::error::StorageError;
+use crate::types::error::StorageError;
 use crate::{Error, Result};
 
 const VERSION: u8 = 1;

@@ -31,12 +31,12 @@ use super::history::History;
 use super::program::{CLIENTS_PER_NODE, Run};
 use super::report::Report;
 use super::types::Types;
-use crate::store::replicated_log::format::{Body, Outcome, Reply, body_of, decode_failure};
-use crate::store::replicated_log::handler::{RequestHandler, view_before};
-use crate::store::replicated_log::host::CheckReply;
-use crate::store::replicated_log::proof::{Proof, has_reads};
-use crate::store::write::command::Failure;
-use crate::store::write::lock;
+use crate::commit::command::Failure;
+use crate::commit::lock;
+use crate::roles::replica::format::{Body, Outcome, Reply, body_of, decode_failure};
+use crate::roles::replica::handler::{RequestHandler, view_before};
+use crate::roles::replica::host::CheckReply;
+use crate::roles::replica::proof::{Proof, has_reads};
 use crate::{CommandError, Error, Result};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

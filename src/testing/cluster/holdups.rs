@@ -33,8 +33,8 @@ use strandline_simulation::world::violation::{Checker, Violation};
 
 use super::audit::ProcessId;
 use super::program::Run;
-use crate::store::waiting::{block_on, sleep};
-use crate::store::write::lock;
+use crate::commit::lock;
+use crate::state::waiting::{block_on, sleep};
 use crate::{Error, Result};
 
 /// One first call in this many is held up at each place.

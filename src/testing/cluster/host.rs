@@ -27,10 +27,10 @@ use strandline_simulation::world::time::{Clock, Time};
 use super::audit::ProcessId;
 use super::holdups::Holdups;
 use super::program::Run;
-use crate::store::replicated_log::format::Reply;
-use crate::store::replicated_log::host::{CheckReply, Host, RealHost, window_size_for};
-use crate::store::waiting::Wait;
-use crate::store::write::lock;
+use crate::commit::lock;
+use crate::roles::replica::format::Reply;
+use crate::roles::replica::host::{CheckReply, Host, RealHost, window_size_for};
+use crate::state::waiting::Wait;
 use crate::{Error, Leadership, Result};
 
 /// The pause before a read that met an election is repeated.

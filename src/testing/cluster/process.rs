@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use super::program::{Duty, Instance, finish};
-use crate::store::replicated_log::host::Host;
+use crate::roles::replica::host::Host;
 use crate::{Db, Machine, MachineHandle};
 
 /// One process of a [`ClusterTest`](super::ClusterTest), from its start to its crash: its store,

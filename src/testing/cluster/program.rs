@@ -22,9 +22,9 @@ use super::audit::Audit;
 use super::host::SimulatedHost;
 use super::process::{Client, Process};
 use super::types::Types;
-use crate::store::replicated_log::host::Host;
-use crate::store::waiting::{block_on, sleep};
-use crate::store::write::lock;
+use crate::commit::lock;
+use crate::roles::replica::host::Host;
+use crate::state::waiting::{block_on, sleep};
 use crate::testing::Stop;
 use crate::{Db, Machine, MachineHandle, Options};
 

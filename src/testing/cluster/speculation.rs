@@ -10,13 +10,13 @@ use std::sync::Arc;
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read};
 
+use crate::commit::history::ReadSet;
+use crate::commit::{Action, Write};
 use crate::keys::layout::Deadline;
 use crate::keys::overlay::{Layered, Overlay};
 use crate::keys::range::Bounds;
-use crate::store::replicated_log::format::Body;
-use crate::store::replicated_log::proof::{limit, prove};
-use crate::store::write::history::ReadSet;
-use crate::store::write::{Action, Write};
+use crate::roles::replica::format::Body;
+use crate::roles::replica::proof::{limit, prove};
 use crate::{Db, Position, Result};
 
 /// A committed state, with the writes that a process has proposed since on top.

@@ -1,0 +1,154 @@
+//! Restores the backups of replicated stores as a new cluster.
+
+use std::ops::Deref;
+use std::path::Path;
+
+use strandline_backup::{REPLICATED, Restore};
+use strandline_engine::{Engine, EngineOptions, GroupId, Index};
+use strandline_node::backup::{Layout, replaying};
+
+use crate::Position;
+use crate::api::operating::backup::{
+    Archive, Backup, Error, Point, Progress, Restored, Result, Target, disk_for_restore,
+};
+use crate::roles::replica::handler::RequestHandler;
+use crate::state::gap;
+use crate::state::gap::CopyKind;
+
+/// The result of [`restore`]. It dereferences to the list of the stores that were restored.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RestoredCluster {
+    /// The stores that were restored, in the order of their ids.
+    pub stores: Vec<Restored>,
+    /// The names of the stores that the cluster had, but of which no backup had been taken. The new
+    /// cluster lacks them, except that `default` always exists, and is then empty.
+    pub missing: Vec<String>,
+}
+
+impl Deref for RestoredCluster {
+    type Target = [Restored];
+
+    fn deref(&self) -> &[Restored] {
+        &self.stores
+    }
+}
+
+impl IntoIterator for RestoredCluster {
+    type Item = Restored;
+    type IntoIter = std::vec::IntoIter<Restored>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.stores.into_iter()
+    }
+}
+
+impl<'a> IntoIterator for &'a RestoredCluster {
+    type Item = &'a Restored;
+    type IntoIter = std::slice::Iter<'a, Restored>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.stores.iter()
+    }
+}
+
+/// Restores the cluster that is backed up in `target` into the empty directory `dir`. Open the
+/// directory as one founder of a new cluster, whose other founders are empty. The result
+/// [names](RestoredCluster::missing) the stores that had no backup.
+///
+/// # Errors
+///
+/// As for [`backup::restore`](crate::api::operating::backup::restore). If several stores have backups, `point` must
+/// be the latest state or a time, because each store has its own positions.
+pub fn restore(target: &Target, dir: impl AsRef<Path>, point: &Point) -> Result<RestoredCluster> {
+    restore_with(target, dir.as_ref(), point, &Progress::default())
+}
+
+/// Like [`restore`], for a caller that watches or cancels it.
+#[doc(hidden)]
+pub fn restore_with(
+    target: &Target,
+    dir: &Path,
+    point: &Point,
+    progress: &Progress,
+) -> Result<RestoredCluster> {
+    if crate::test_scope::is_running() {
+        return Err(Error::InvalidInput(crate::test_scope::replication_refused().to_string()));
+    }
+
+    // Each store is a replication group with an archive of its own. The layout lists the groups
+    // that the cluster had at `point`.
+    let archives = target.only_store()?;
+    strandline_engine::refuse_empty_path(dir)?;
+    let point = &without_shift(&archives, point)?;
+    let layout = Layout::at(&archives, point)?;
+    let is_wanted = |archive: &&Archive| {
+        layout.as_ref().is_none_or(|layout| layout.groups().any(|(id, _)| id == archive.group()))
+    };
+    if matches!(point, Point::Index(_) | Point::Backup(_)) {
+        let mut count = 0;
+        for archive in archives.iter().filter(is_wanted) {
+            count += usize::from(!begins_after(archive, point)?);
+        }
+        if count > 1 {
+            let reason = "each store of this cluster has its own positions and backups; restore \
+                          the latest state or a time";
+            return Err(Error::InvalidInput(reason.into()));
+        }
+    }
+
+    let restore = Restore::begin(disk_for_restore(dir)?, dir)?;
+    let mut stores = Vec::new();
+    for archive in archives.iter().filter(is_wanted) {
+        // The archived log holds requests, which only the store's state machine can replay.
+        let machine = |backup: &Backup| {
+            if backup.program() != REPLICATED {
+                return Err(backup.of_another_program(REPLICATED));
+            }
+            Ok(Some(replaying(Box::new(RequestHandler::new()))))
+        };
+        let close = |db: &Engine, _: &Restored| gap::leave(db, CopyKind::Replica);
+        let options = EngineOptions::default();
+        match restore.group_then(archive, point, options, machine, progress, close) {
+            Ok(store) => stores.push(store),
+            Err(Error::NoBackup(_)) if layout.is_some() && begins_after(archive, point)? => {
+                continue;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+
+    let no_cluster = || Error::NoBackup(format!("{} describes no cluster", target.url()));
+    let mut layout = layout.filter(|_| !stores.is_empty()).ok_or_else(no_cluster)?;
+    let mut missing = Vec::new();
+    layout.databases.retain(|name, database| {
+        let is_restored = stores.iter().any(|store| database.groups.contains_key(&store.group.0));
+        missing.extend((!is_restored).then(|| name.clone()));
+        is_restored || database.groups.contains_key(&GroupId::FIRST.0)
+    });
+
+    // Until this last step the directory is marked as unfinished, so a crash cannot leave a cluster
+    // that opens with only some of its stores.
+    restore.finish(Some(&layout.encode())).map(|()| RestoredCluster { stores, missing })
+}
+
+/// Translates the position of a store that a recovery has rebuilt. Archives count log indexes.
+fn without_shift(archives: &[Archive], point: &Point) -> Result<Point> {
+    let (Point::Index(position), [archive]) = (point, archives) else { return Ok(point.clone()) };
+    let catalog = archive.catalog()?;
+    let first = catalog.backups.iter().map(|backup| backup.index().0).min().unwrap_or(0);
+    let last = catalog.latest().map_or(0, |latest| catalog.archived_until(latest).0.0);
+
+    // In a longer archive the index would be ambiguous, so the restore refuses the position.
+    let len = last.saturating_sub(first);
+    if *position <= last || len >= gap::SHIFT_STEP {
+        return Ok(point.clone());
+    }
+    Ok(Point::Index(gap::unshift(Position(*position), Index(first + len / 2)).0))
+}
+
+/// Returns whether the first backup in `archive` was never completed, or came after `point`.
+fn begins_after(archive: &Archive, point: &Point) -> Result<bool> {
+    let is_later = |backup: &Backup| matches!(point, Point::Time(ms) if backup.time_ms() > *ms);
+    Ok(archive.catalog()?.backups.iter().all(is_later))
+}

@@ -1,0 +1,262 @@
+//! The interface from a store to the node that runs its replica, which is real or simulated.
+//!
+//! The proposer submits writes through it, reads use it to wait until the replica is current, and
+//! feeds to wait for commits and elections.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use strandline_engine as engine;
+use strandline_engine::Index;
+use strandline_node as node;
+use strandline_node::{GroupHandle, Node, NodeId, Refusal, Waiter};
+use strandline_replication::group::{DelayReport, TimeUncertainty};
+
+use super::format::Reply;
+use super::window::{WINDOW_SIZE_MAX, WINDOW_SIZE_MIN};
+use crate::state::waiting::Wait;
+use crate::{Error, Leadership, Result};
+
+/// The Raft node below a store. Most methods stand for those of [`GroupHandle`]. A cluster test
+/// replaces the node by a simulated one.
+pub(crate) trait Host: Send + Sync {
+    /// Returns the node and its group, unless they are simulated.
+    fn real(&self) -> Option<&RealHost>;
+    /// Returns the id of the node.
+    fn id(&self) -> NodeId;
+    fn engine(&self) -> &engine::Engine;
+    fn now_ms(&self) -> u64;
+    /// Returns how wrong that time may be.
+    fn time_uncertainty(&self) -> TimeUncertainty {
+        TimeUncertainty::default()
+    }
+    /// Returns the most bytes of this process's writes that may be in flight.
+    fn window_size(&self) -> usize {
+        window_size_for(self.engine())
+    }
+
+    /// Proposes `entries`, and reports the outcome to `waiter`. They are either the opening of a
+    /// session, or consecutive writes of which the first has the sequence number `first`.
+    fn submit(&self, first: u64, entries: Vec<Vec<u8>>, waiter: Waiter);
+    /// Makes the group handle the proposals that were submitted.
+    fn flush(&self);
+    /// Waits until this node has every write that was acknowledged more than `max_age` ago.
+    fn catch_up(&self, max_age: Duration) -> Wait<'_, Result<()>>;
+
+    /// Returns a state that has those writes but may lack later ones, if the host keeps any. A
+    /// simulated replica seldom lags, so its snapshots would otherwise never be stale.
+    fn earlier_view(&self, _max_age: Duration) -> Option<Arc<engine::View>> {
+        None
+    }
+
+    /// Completes when more entries may have been applied.
+    fn progress(&self) -> Wait<'_>;
+    /// Completes when the leader may have changed.
+    fn role_change(&self) -> Wait<'_>;
+    /// Returns the index up to which this node's log is committed and applied.
+    fn committed(&self) -> Result<Index>;
+    /// Returns about how many committed entries this node has yet to apply.
+    fn apply_backlog(&self) -> u64;
+    /// Returns how many voters the group can lose without losing its majority.
+    fn spare_voters(&self) -> usize {
+        1
+    }
+    /// Returns the leader, unless the replica has failed.
+    fn leadership(&self) -> Result<Leadership>;
+
+    /// Returns the delays, such as slow work, that are signs of progress and extend a timeout.
+    fn delays(&self) -> DelayReport;
+    /// Returns whether an error has stopped the replica.
+    fn has_stopped(&self) -> bool;
+    fn is_removed(&self) -> bool;
+    /// Returns the reason why this replica serves no more requests, if there is one.
+    fn failure(&self) -> Option<Error>;
+    /// Returns the error that the caller of a refused request gets.
+    fn explain(&self, refusal: Refusal) -> Error;
+
+    /// Shows a cluster test the outcome that the caller of a write gets.
+    fn observe_outcome(&self, _sequence: u64, _outcome: &Result<Reply>) {}
+
+    /// Shows a cluster test that the writes with these sequence numbers have filled the window.
+    fn observe_full_window(&self, _sequences: Range<u64>) {}
+
+    /// Shows a cluster test that a call has reached this place in the library. The test may hold
+    /// the thread up, or refuse a thread that it does not simulate.
+    #[cfg(feature = "simulation")]
+    fn observe_call(&self, _place: &'static std::panic::Location<'static>) -> Result<()> {
+        Ok(())
+    }
+
+    /// Shows a cluster test that a read which may have waited has its data. The test may hold the
+    /// thread up.
+    #[cfg(feature = "simulation")]
+    fn observe_read(&self) {}
+
+    /// Shows a cluster test that a machine was registered, and which replies it can decode.
+    #[cfg(feature = "simulation")]
+    fn observe_machine(&self, _check_reply: CheckReply) {}
+
+    /// Shows a cluster test a run of a command: the detail of its reply, and the proof of its reads.
+    #[cfg(feature = "simulation")]
+    fn observe_run(&self, _command: &[u8], _detail: Vec<u8>, _proof: Vec<u8>) {}
+
+    /// Shows a cluster test why this version of the program cannot run a command.
+    #[cfg(feature = "simulation")]
+    fn observe_outdated(&self, _error: &Error) {}
+
+    /// Returns whether a cluster test wants the next run of a command to be discarded and repeated,
+    /// as happens when the log refuses its result.
+    #[cfg(feature = "simulation")]
+    fn discards_run(&self) -> bool {
+        false
+    }
+}
+
+/// Returns the reason why a machine cannot decode a reply.
+#[cfg(feature = "simulation")]
+pub(crate) type CheckReply = fn(&[u8]) -> Option<String>;
+
+/// Returns the size of the window that the memory budget of `engine` allows.
+pub(crate) fn window_size_for(engine: &engine::Engine) -> usize {
+    engine.memory_budget().map_or(WINDOW_SIZE_MAX, |budget| {
+        budget.buffer_share().clamp(WINDOW_SIZE_MIN, WINDOW_SIZE_MAX)
+    })
+}
+
+pub(crate) struct RealHost {
+    group: GroupHandle,
+    node: Node,
+    /// Whether the node was opened for this store alone, and closes with it.
+    owns_node: bool,
+}
+
+impl RealHost {
+    pub(crate) fn new(node: Node, group: GroupHandle, owns_node: bool) -> Self {
+        Self { group, node, owns_node }
+    }
+
+    pub(crate) fn node(&self) -> &Node {
+        &self.node
+    }
+
+    pub(crate) fn group(&self) -> &GroupHandle {
+        &self.group
+    }
+
+    pub(super) fn close(&self) -> Result<()> {
+        Ok(if self.owns_node { self.node.close() } else { self.group.close() }?)
+    }
+}
+
+impl Host for RealHost {
+    fn real(&self) -> Option<&RealHost> {
+        Some(self)
+    }
+
+    fn id(&self) -> NodeId {
+        self.node.id()
+    }
+
+    fn engine(&self) -> &engine::Engine {
+        self.group.engine()
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.group.now_ms()
+    }
+
+    fn time_uncertainty(&self) -> TimeUncertainty {
+        self.group.time_uncertainty()
+    }
+
+    fn submit(&self, _: u64, entries: Vec<Vec<u8>>, waiter: Waiter) {
+        let _needs_flush = self.group.submit_owned(entries, waiter);
+    }
+
+    fn flush(&self) {
+        self.group.flush();
+    }
+
+    fn catch_up(&self, max_age: Duration) -> Wait<'_, Result<()>> {
+        Box::pin(async move {
+            let read = self.group.catch_up_async(max_age).await;
+            read.map_err(|error| self.failure().unwrap_or_else(|| error.into()))
+        })
+    }
+
+    fn progress(&self) -> Wait<'_> {
+        Box::pin(self.group.progress())
+    }
+
+    fn role_change(&self) -> Wait<'_> {
+        Box::pin(self.group.role_change())
+    }
+
+    fn committed(&self) -> Result<Index> {
+        if self.group.is_witness() {
+            return Err(node::Error::from(Refusal::Witness).into());
+        }
+        self.failure().map_or_else(|| Ok(self.group.committed_in_log()), Err)
+    }
+
+    fn apply_backlog(&self) -> u64 {
+        let replica = self.group.status().cluster.expect("the group is replicated").replica;
+        replica.committed.0.saturating_sub(replica.applied.0)
+    }
+
+    fn spare_voters(&self) -> usize {
+        let replica = self.group.status().cluster.expect("the group is replicated").replica;
+        replica.membership.voters().len().saturating_sub(1) / 2
+    }
+
+    fn leadership(&self) -> Result<Leadership> {
+        if let Some(failure) = self.failure() {
+            return Err(failure);
+        }
+
+        let status = self.group.status();
+        let cluster = status.cluster.expect("the group is replicated");
+        if cluster.has_stopped {
+            return Err(node::Error::from(Refusal::Stopped).into());
+        }
+
+        // A witness leads only until a node with data has caught up, and serves nothing.
+        let leader = cluster.replica.established_leader();
+        Ok(Leadership {
+            is_leader: leader == Some(cluster.replica.id) && !self.group.is_witness(),
+            leader: leader.map(|leader| NodeId::hosting(leader).0),
+            term: cluster.replica.term.0,
+        })
+    }
+
+    fn delays(&self) -> DelayReport {
+        self.group.delays()
+    }
+
+    fn has_stopped(&self) -> bool {
+        self.group.status().cluster.is_some_and(|cluster| cluster.has_stopped)
+    }
+
+    fn is_removed(&self) -> bool {
+        self.group.is_removed()
+    }
+
+    fn failure(&self) -> Option<Error> {
+        if let Some(cause) = self.group.fenced() {
+            return Some(node::Error::of_fence(cause.to_owned()).into());
+        }
+        if self.group.is_closed() {
+            return Some(Error::Closed);
+        }
+        if self.group.is_removed() {
+            return Some(Error::Removed { dir: self.group.id().dir(self.node.dir()) });
+        }
+        let stopped = |reason| engine::Error::Stopped { reason }.into();
+        self.group.failure().map(stopped)
+    }
+
+    fn explain(&self, refusal: Refusal) -> Error {
+        self.failure().unwrap_or_else(|| self.group.explain(refusal).into())
+    }
+}

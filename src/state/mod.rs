@@ -1,0 +1,15 @@
+//! The facts about an open store that both reads and writes need.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`clock`] | notices when the clock is set back, and keeps the time of commands from following it |
+//! | [`gap`] | keeps a checkpoint or a restored backup from using the positions of its original |
+//! | [`keyspace_options`] | selects the options of a keyspace by its name |
+//! | [`listeners`] | wakes the change feeds of a local store |
+//! | [`waiting`] | the periodic sync, and blocking that also works in a simulation |
+
+pub(crate) mod clock;
+pub(crate) mod gap;
+pub(crate) mod keyspace_options;
+pub(crate) mod listeners;
+pub(crate) mod waiting;
