@@ -703,7 +703,6 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] in a cluster whose version is still 1, and
     /// [`Error::NestedTransaction`] inside a command. Otherwise as for a write to a
     /// [`Keyspace`](Keyspace#errors). It is safe to call this again after any error.
     pub fn reset_time(&self) -> Result<()> {

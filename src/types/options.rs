@@ -194,10 +194,12 @@ impl Options {
     /// deleted.
     ///
     /// If the target fails, the store keeps working, reports that in its [health](Db::health), and
-    /// catches up when the target returns. Closing waits for the target for up to 8 seconds.
+    /// catches up when the target returns. Closing waits for the target for up to 8 seconds,
+    /// and only logs a failure.
     ///
     /// In a cluster, give every node the same arguments. One node at a time uploads, and another
-    /// takes over if that one fails. The option of one store covers all open stores of its node.
+    /// takes over if that one is down or makes no progress, but not if it gets errors from the
+    /// target. The option of one store covers all open stores of its node.
     ///
     /// ```
     /// use std::time::Duration;
