@@ -1,9 +1,11 @@
 //! Opens the stores and the backups in `tests/testdata/releases/`. There is one archive for each
-//! cluster version, which a program of that version wrote.
+//! release, and one for each cluster version from before the first release.
 //!
 //! The files are never regenerated once their version is released. A test that fails here means
 //! that users could not upgrade. Each store has the same data in tables and in the log. The local
 //! one has it in the journal of unsynced writes too.
+
+mod histories;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -97,8 +99,14 @@ fn check_and_extend(db: &Db, places: &[&str]) {
     check(db, &[places, &["new"]].concat());
 }
 
-fn testdata() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/testdata/releases")
+fn testdata(folder: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/testdata").join(folder)
+}
+
+/// Returns the path of the archive that this program writes into `folder`, unless it exists.
+fn missing_archive(folder: &str) -> Option<PathBuf> {
+    let name = format!("version-{}-{}.tar.gz", ClusterVersion::NEWEST.0, env!("CARGO_PKG_VERSION"));
+    Some(testdata(folder).join(name)).filter(|archive| !archive.exists())
 }
 
 fn tar(dir: &Path, mode: &str, archive: &Path, rest: &[&str]) {
@@ -106,15 +114,28 @@ fn tar(dir: &Path, mode: &str, archive: &Path, rest: &[&str]) {
     assert!(status.unwrap().success());
 }
 
-/// Unpacks the archive of every version.
-fn releases() -> Vec<TempDir> {
+fn pack(dir: &Path, archive: &Path) {
+    // `BACKUP-HISTORY` names this host, and would make the unpacked stores count as copies.
+    let rest = [
+        "--exclude=RESERVE",
+        "--exclude=BACKUP-HISTORY",
+        "--owner=0",
+        "--group=0",
+        "--numeric-owner",
+        ".",
+    ];
+    tar(dir, "-czf", archive, &rest);
+}
+
+/// Unpacks every archive in `folder`.
+fn unpack(folder: &str) -> Vec<TempDir> {
     let mut dirs = Vec::new();
     if cfg!(windows) && Command::new("tar").arg("--version").output().is_err() {
         eprintln!("skipped: the stores of earlier versions, because Wine has no tar");
         return dirs;
     }
 
-    for archive in std::fs::read_dir(testdata()).unwrap() {
+    for archive in std::fs::read_dir(testdata(folder)).unwrap() {
         let dir = tempfile::tempdir().unwrap();
         tar(dir.path(), "-xzf", &archive.unwrap().path(), &[]);
         dirs.push(dir);
@@ -129,7 +150,7 @@ fn target(dir: &TempDir, name: &str) -> Target {
 
 #[test]
 fn a_local_store_is_opened_and_its_backup_restored() {
-    for dir in releases() {
+    for dir in unpack("releases") {
         check_and_extend(
             &Db::open(dir.path().join("local")).unwrap(),
             &["table", "log", "journal"],
@@ -143,7 +164,7 @@ fn a_local_store_is_opened_and_its_backup_restored() {
 
 #[test]
 fn a_local_store_goes_on_backing_up_into_its_archive() {
-    for dir in releases() {
+    for dir in unpack("releases") {
         let backups = target(&dir, "local-backup");
         let db = Db::open(dir.path().join("local")).unwrap();
         for key in ["first", "second"] {
@@ -159,7 +180,7 @@ fn a_local_store_goes_on_backing_up_into_its_archive() {
 
 #[test]
 fn a_replicated_store_is_opened_and_its_backup_restored() {
-    for dir in releases() {
+    for dir in unpack("releases") {
         let [kept, restored] = [1, 1].map(Cluster::unfounded);
         copy_dir(&dir.path().join("replicated"), &kept.dir(1));
         let backups = target(&dir, "replicated-backup");
@@ -203,10 +224,7 @@ fn fill(db: &Db, target: &Target) {
 #[test]
 #[ignore = "writes the archive of this version if it is missing"]
 fn write_missing() {
-    let archive = testdata().join(format!("version-{}.tar.gz", ClusterVersion::NEWEST.0));
-    if archive.exists() {
-        return;
-    }
+    let Some(archive) = missing_archive("releases") else { return };
     let [dir, live] = [(); 2].map(|()| tempfile::tempdir().unwrap());
 
     // The stores are copied while they are open, as a crash would leave them.
@@ -220,15 +238,5 @@ fn write_missing() {
     let db = portable().replicated(cluster.options(1)).open(cluster.dir(1)).unwrap();
     fill(&db, &target(&dir, "replicated-backup"));
     copy_dir(&cluster.dir(1), &dir.path().join("replicated"));
-
-    // `BACKUP-HISTORY` names this host, and would make the unpacked stores count as copies.
-    let rest = [
-        "--exclude=RESERVE",
-        "--exclude=BACKUP-HISTORY",
-        "--owner=0",
-        "--group=0",
-        "--numeric-owner",
-        ".",
-    ];
-    tar(dir.path(), "-czf", &archive, &rest);
+    pack(dir.path(), &archive);
 }
