@@ -86,6 +86,7 @@ mod commit;
 #[cfg(test)]
 mod fixture;
 mod keys;
+mod open;
 mod roles;
 mod state;
 mod store;

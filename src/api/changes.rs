@@ -300,12 +300,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         position: Position,
         only: Option<KeyspaceId>,
     ) -> Result<Self> {
-        #[cfg(feature = "replicated")]
-        if store.is_stale_replica() {
-            let reason = "a stale replica has no change feed, because its log may be uncommitted";
-            return Err(Error::InvalidArgument(reason.into()));
-        }
-
+        store.writer_unchecked().role().check_feed()?;
         let wal = store.current()?.log().clone();
         let gap = store.gap();
         let oldest = Position(wal.first().0 - 1);
@@ -418,7 +413,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     fn poll_contact(&self, context: &mut Context<'_>) -> Poll<Result<()>> {
         let mut probe = lock(&self.probe);
         let writer = self.store.writer()?;
-        if !writer.log().is_replicated() || writer.log().leadership()?.leader.is_some() {
+        if !writer.role().lacks_leader()? {
             *probe = None;
             return Poll::Pending;
         }
@@ -588,7 +583,8 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
 
         let first = engine.log().first().0;
         if after.0 + 1 < first {
-            let start = || (after, start_fetch(&self.store, Index(after.0), Index(first - 1)));
+            let role = Arc::clone(self.store.writer_unchecked().role());
+            let start = || (after, role.fetch_retained(Index(after.0), Index(first - 1)));
             let entries = match on_fetch {
                 // The requests have their own timeouts.
                 OnFetch::Block => block_on(Duration::MAX, start().1).ok_or(Error::Closed)??,
@@ -655,27 +651,11 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
 
     /// Returns the changes of an entry. There are none if it is internal or had no effect.
     fn decode(&self, entry: &Entry<'_>) -> Result<CommitOf<K, V>> {
-        // The kinds above `KEYSPACE` include a replicated store's requests. A request encloses a
-        // batch or a change of keyspaces, and counts only if the replicas have executed it.
-        #[cfg(feature = "replicated")]
-        if let Some(replica) = self.store.replica()
-            && entry.header.kind > EntryKind::KEYSPACE
-        {
-            use crate::roles::replica::format::Body;
-            return match replica.executed(entry, self.position)? {
-                Some(Body::Write { batch, .. } | Body::Result { batch, .. }) => {
-                    self.decode_batch(batch)
-                }
-                Some(Body::Keyspace(command) | Body::Ingest { command, .. }) => {
-                    self.decode_keyspace_entry(&Entry { command, ..*entry })
-                }
-                _ => Ok(Commit::empty()),
-            };
-        }
-
-        match entry.header.kind {
-            EntryKind::BATCH => self.decode_batch(entry.command),
-            EntryKind::KEYSPACE => self.decode_keyspace_entry(entry),
+        let effect = self.store.writer_unchecked().role().effect_of(entry, self.position)?;
+        let Some((kind, command)) = effect else { return Ok(Commit::empty()) };
+        match kind {
+            EntryKind::BATCH => self.decode_batch(command),
+            EntryKind::KEYSPACE => self.decode_keyspace_entry(&Entry { command, ..*entry }),
             EntryKind::NOOP => Ok(Commit::empty()),
             EntryKind(kind) => Err(malformed(format!("unexpected kind {kind}"))),
         }
@@ -827,16 +807,6 @@ pub(crate) fn skip_empty_entries(store: &Arc<Store>, bookmark: &Bookmark, last: 
             bookmark.advance(Index(feed.position.0));
         }
     }
-}
-
-/// Fetches some of the entries after `after`, up to `last`, which precede this node's log.
-#[cfg_attr(not(feature = "replicated"), allow(unused_variables))]
-fn start_fetch(store: &Store, after: Index, last: Index) -> Fetch {
-    #[cfg(feature = "replicated")]
-    if let Some(fetch) = store.replica().and_then(|replica| replica.fetch_retained(after, last)) {
-        return Box::pin(fetch);
-    }
-    Box::pin(std::future::ready(Ok(Vec::new())))
 }
 
 fn malformed(reason: String) -> Error {

@@ -9,7 +9,7 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use strandline_disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
+use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_engine as engine;
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId};
 
@@ -19,10 +19,8 @@ use super::handles::retry::{transact, transact_async};
 use super::handles::schemas;
 use crate::commit::{Action, Write, is_internal};
 use crate::keys::layout::{Layout, TypeNames};
-use crate::roles::Log;
-use crate::roles::local::journal::PageCache;
 use crate::state::gap;
-use crate::store::{Store, recover_local};
+use crate::store::Store;
 use crate::upkeep::cleaning::{erase, purge};
 use crate::{
     Batch, Bytes, ChangeFeed, Error, KeyType, Keyspace, Options, Position, Readable, Result,
@@ -80,51 +78,9 @@ impl Readable for Db {
 }
 
 impl Db {
-    /// Opens the store in the directory `path` with the default options. It creates the store if
-    /// necessary, and recovers it after a crash.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Locked`], [`Error::Corruption`], [`Error::InvalidArgument`] for an empty path, or
-    /// an error of the disk. [`Error::Incompatible`] if the directory holds another kind of store,
-    /// another database such as RocksDB, backups, or the remnants of a store whose files are gone.
-    pub fn open(path: impl AsRef<Path>) -> Result<Db> {
-        Options::default().open(path)
-    }
-
-    /// Creates an empty store that exists only in memory, for tests. It has all features of a local
-    /// store, and its data is gone once it is closed.
-    ///
-    /// ```
-    /// let db = strandline::Db::temporary()?;
-    /// db.put("key", "value")?;
-    /// # Ok::<(), strandline::Error>(())
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Storage`] if the system refuses a thread.
-    pub fn temporary() -> Result<Db> {
-        // A checkpoint first tries to link the tables on the real disk, where this path is invalid.
-        let path = Path::new("/dev/null/strandline");
-        Db::open_on(SimulatedDisk::new(1), path, &Options::default(), |_| PageCache::UNKNOWN)
-    }
-
     /// Returns the default options, to be changed and then [opened](Options::open).
     pub fn options() -> Options {
         Options::default()
-    }
-
-    /// Opens a local store for writing. `page_cache` is called once the directory exists. Its
-    /// result lets recovery tell a killed process from a power cut (see `store::journal`).
-    pub(crate) fn open_on(
-        disk: Arc<dyn Disk>,
-        path: &Path,
-        options: &Options,
-        page_cache: impl FnOnce(&Path) -> PageCache,
-    ) -> Result<Db> {
-        let (engine, journal) = recover_local(Arc::clone(&disk), path, options, page_cache)?;
-        Ok(Db::of(Arc::new(Store::new(engine, Log::Local(journal.into()), disk, path, options)?)))
     }
 
     pub(crate) fn of(store: Arc<Store>) -> Db {
@@ -554,11 +510,7 @@ impl Db {
     ///   `store-admin repair` or `Statistics::has_suspect_tail` reports that loss.
     pub fn timeline(&self) -> Result<u64> {
         let engine = self.store().current()?;
-        #[cfg(feature = "replicated")]
-        if let Some(replica) = self.store().replica() {
-            return replica.timeline();
-        }
-        Ok(engine.log().id())
+        self.store().writer()?.role().timeline(&engine)
     }
 
     /// Lets a [read-only](Options::read_only) store see what its writer has acknowledged since it

@@ -77,7 +77,7 @@ impl LeadershipFeed {
             let changed = writer.listen_to_leadership();
             self.store.lifecycle().check()?;
 
-            let current = writer.log().leadership()?;
+            let current = writer.role().leadership()?;
             if self.last.replace(current) != Some(current) {
                 return Ok(current);
             }

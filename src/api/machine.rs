@@ -194,7 +194,7 @@ impl Db {
     pub(crate) fn register_shared<M: Machine>(&self, machine: Arc<M>) -> Result<MachineHandle<M>> {
         let store = Arc::clone(self.store());
         let writer = self.store().writer()?;
-        writer.log().check_writable()?;
+        writer.role().check_writable()?;
         writer.machine().register(Box::new(move |command, context| {
             #[cfg(feature = "simulation")]
             if store.replica().is_some_and(|replica| replica.host().discards_run()) {
@@ -205,7 +205,7 @@ impl Db {
 
         // This node may have been passed over as the leader for its earlier machine, or for none.
         #[cfg(feature = "replicated")]
-        if let Some(replica) = writer.log().replica() {
+        if let Some(replica) = writer.role().replica() {
             replica.handler().health.reset(M::VERSION);
             #[cfg(feature = "simulation")]
             replica

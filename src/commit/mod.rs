@@ -108,7 +108,7 @@ pub(crate) struct Reads {
     /// Set once it has been validated against the writes that the history has forgotten.
     pub watch: OnceLock<Arc<Watch>>,
     /// The keys that were read and a hash of their values, for the other replicas to check.
-    #[cfg(feature = "replicated")]
+    #[cfg_attr(not(feature = "replicated"), expect(dead_code))]
     pub proof: Vec<u8>,
 }
 

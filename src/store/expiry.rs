@@ -10,8 +10,8 @@ use std::sync::{Arc, Weak};
 use strandline_engine::KeyspaceId;
 
 use crate::keys::layout::{Deadline, Layout};
-use crate::roles::reader::renewals::Lapsed;
 use crate::store::Store;
+use crate::writer::role::Lapsed;
 use crate::{Result, Value};
 
 /// The time of a read. It is fixed for a snapshot or a transaction.

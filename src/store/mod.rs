@@ -35,10 +35,6 @@ use crate::commit::binding::Binding;
 use crate::commit::{Action, Write, lock};
 use crate::keys::layout::Deadline;
 use crate::keys::losses::Losses;
-use crate::roles::Log;
-use crate::roles::local::journal::{Journal, PageCache};
-use crate::roles::reader::catch_up::{Files, Tail};
-use crate::roles::reader::renewals::{Ahead, Lapsed, Renewals};
 use crate::state::clock::ClockWatch;
 use crate::state::gap::Gap;
 use crate::upkeep::cleaning::feeds::Feeds;
@@ -47,6 +43,7 @@ use crate::upkeep::monitor::Monitor;
 use crate::upkeep::monitor::commits::Timer;
 use crate::writer::Writer;
 use crate::writer::queue::Queue;
+use crate::writer::role::Lapsed;
 use crate::{Durability, Error, Options, Position, Result, Value};
 
 /// The most async transactions of a store that are retried at once. Each has a thread, which mostly
@@ -67,7 +64,9 @@ impl Drop for RetryPermit {
 pub(crate) struct Store {
     /// It is declared first, so that its jobs stop before the writer is dropped.
     monitor: Monitor,
-    access: Access,
+    jobs: Option<Jobs>,
+    writer: Current,
+    _not_inherited: Option<NotInherited>,
     lifecycle: Arc<Lifecycle>,
     /// The keyspaces in which a read has dropped an unknown field of a typed value.
     losses: Arc<Losses>,
@@ -95,80 +94,65 @@ pub(crate) struct Store {
     gap: Gap,
 }
 
-/// The parts of a store that depend on whether it was opened read-only.
-enum Access {
-    Writing {
-        queue: Arc<Queue>,
-        writer: Arc<Writer>,
-        /// The job that deletes expired keys.
-        purger: Option<Arc<Job>>,
-        /// The job that resumes a local store after a disk error.
-        resumer: Option<Arc<engine::Resumer<Writer>>>,
-        _not_inherited: NotInherited,
-    },
-    /// A read-only store. `writer` holds the engine of the latest recovery, and refuses all writes.
-    /// Catching up may recover again with `options`, and then replaces `writer`.
-    Reading {
-        writer: Arc<Mutex<Arc<Writer>>>,
-        options: Box<Options>,
-        /// `None` if the reader has to recover again.
-        tail: Box<Mutex<Option<Tail>>>,
-        /// Set as soon as the store is opened.
-        files: Option<Files>,
-        renewals: Arc<Renewals>,
-    },
+/// The writer of a store, which also holds its engine.
+#[derive(Clone)]
+enum Current {
+    Fixed(Arc<Writer>),
+    /// A read-only store may recover again when it catches up, and then gets another writer.
+    Replaceable(Arc<Mutex<Arc<Writer>>>),
+}
+
+/// The background work of a store that can be written.
+struct Jobs {
+    queue: Arc<Queue>,
+    /// The job that deletes expired keys.
+    purger: Option<Job>,
+    /// The job that resumes a local store after a disk error.
+    resumer: Option<engine::Resumer<Writer>>,
 }
 
 impl Store {
     pub(crate) fn new(
-        engine: engine::Engine,
-        log: Log,
+        writer: Writer,
         disk: Arc<dyn Disk>,
         dir: &Path,
         options: &Options,
     ) -> Result<Self> {
-        let has_crashed = matches!(log, Log::Local(_)) && !engine.recovery().closed;
-        let last = engine::Index(engine.log().last().0);
+        let writer = Arc::new(writer);
+        let role = writer.role();
+        let has_crashed = role.is_local() && !writer.engine().recovery().closed;
+        let last = engine::Index(writer.engine().log().last().0);
 
         let lifecycle = Arc::new(Lifecycle::new());
         #[cfg(feature = "simulation")]
-        let lifecycle = log.replica().and_then(Lifecycle::in_cluster_test).unwrap_or(lifecycle);
+        let lifecycle = role.replica().and_then(Lifecycle::in_cluster_test).unwrap_or(lifecycle);
 
-        let writer =
-            Arc::new(Writer::new(engine, log, &disk, options)?.in_dir(&disk, dir, options));
         let gap = writer.gap();
         let recovered = has_crashed.then(|| gap.position(last));
 
         let monitor = Monitor::new(&writer, &disk, dir, options)?;
         let is_purger_resting = Arc::default();
-        let access = if options.is_read_only {
-            let options = Box::new(options.clone());
-            let writer = Arc::new(writer.into());
-            let renewals = Arc::default();
-            Access::Reading { writer, options, tail: Box::default(), files: None, renewals }
-        } else {
+        let start_jobs = || -> Result<Jobs> {
             // A replica has no leader yet, so it leaves this to the job. That also retries it.
-            if writer.log().is_local() {
+            if role.is_local() {
                 let _ = purge::follow_clock(&writer);
             }
             let start_purger = || purge::start(&writer, Arc::clone(&is_purger_resting));
             let purger = options.engine.background.then(start_purger).transpose()?;
-            let resumes = options.engine.background && writer.log().is_local();
-            Access::Writing {
-                resumer: resumes
-                    .then(|| engine::Resumer::start(&writer))
-                    .transpose()?
-                    .map(Arc::new),
-                queue: Arc::new(Queue::new(Arc::clone(&writer))),
-                purger: purger.map(Arc::new),
-                _not_inherited: not_inherited(&writer, dir),
-                writer,
-            }
+            let resumes = options.engine.background && role.is_local();
+            let resumer = resumes.then(|| engine::Resumer::start(&writer)).transpose()?;
+            Ok(Jobs { queue: Arc::new(Queue::new(Arc::clone(&writer))), purger, resumer })
         };
+        let jobs = (!options.is_read_only).then(start_jobs).transpose()?;
 
         Ok(Self {
             monitor,
-            access,
+            _not_inherited: jobs.is_some().then(|| not_inherited(&writer, dir)),
+            writer: match jobs {
+                Some(_) => Current::Fixed(writer),
+                None => Current::Replaceable(Arc::new(writer.into())),
+            },
+            jobs,
             lifecycle,
             losses: Arc::default(),
             cold_reads: Arc::new(ColdReads::new()),
@@ -214,20 +198,19 @@ impl Store {
         self.lifecycle.check().map(|()| self.writer_unchecked())
     }
 
-    fn writer_unchecked(&self) -> Cow<'_, Arc<Writer>> {
-        match &self.access {
-            Access::Writing { writer, .. } => Cow::Borrowed(writer),
-            Access::Reading { writer, .. } => Cow::Owned(Arc::clone(&lock(writer))),
+    /// Returns the writer even if the store is closed.
+    pub(crate) fn writer_unchecked(&self) -> Cow<'_, Arc<Writer>> {
+        match &self.writer {
+            Current::Fixed(writer) => Cow::Borrowed(writer),
+            Current::Replaceable(writer) => Cow::Owned(Arc::clone(&lock(writer))),
         }
     }
 
     /// Returns this node's replica, if the store is replicated. This works on a closed store too.
     #[cfg(feature = "replicated")]
     pub(crate) fn replica(&self) -> Option<&crate::roles::replica::ReplicatedLog> {
-        match &self.access {
-            Access::Writing { writer, .. } => writer.log().replica(),
-            Access::Reading { .. } => None,
-        }
+        let Current::Fixed(writer) = &self.writer else { return None };
+        writer.role().replica()
     }
 
     /// Returns whether the store runs in a simulated cluster. It must then do on the caller's
@@ -254,111 +237,30 @@ impl Store {
     }
 
     pub(crate) fn is_read_only(&self) -> bool {
-        matches!(self.access, Access::Reading { .. })
-    }
-
-    #[cfg(feature = "replicated")]
-    pub(crate) fn is_stale_replica(&self) -> bool {
-        match &self.access {
-            Access::Reading { options, .. } => options.stale_replica.is_some(),
-            Access::Writing { .. } => false,
-        }
-    }
-
-    /// Tells a read-only store how it continues to catch up. It has all writes from before
-    /// `current_ms`.
-    pub(crate) fn following(mut self, of: Files, from: Option<Tail>, current_ms: u64) -> Self {
-        let applied = self.applied();
-        if let Access::Reading { tail, files, renewals, .. } = &mut self.access {
-            *lock(tail) = from;
-            *files = Some(of);
-            renewals.note_caught_up(applied, current_ms);
-        }
-        self
+        self.jobs.is_none()
     }
 
     /// Gives a read-only store every write that its writer has acknowledged before the call.
-    ///
-    /// It first tries to apply only the new log entries. If that is not possible, as after a flush
-    /// or a compaction, it replaces its engine by a newly recovered one.
     pub(crate) fn catch_up_with_files(&self) -> Result<()> {
-        self.lifecycle.check()?;
-        let Access::Reading { writer, options, tail, files: Some(files), renewals } = &self.access
-        else {
-            return Ok(());
-        };
-
-        // The lock is held to the end. Otherwise, of two concurrent calls, the slower one could
-        // replace a newer engine by an older one.
-        let mut tail = lock(tail);
-        let current = self.writer_unchecked();
-        let began_ms = current.wall_ms();
-
-        // A tail that has failed may have consumed entries, so it is never used again.
-        *tail = tail.take().and_then(|tail| tail.follow(&*self.disk, &self.dir, current.engine()));
-        if tail.is_some() {
-            current.load_seen_expired();
-        } else {
-            let (engine, new_tail) = self.recover_after(current.engine(), options, files)?;
-            let new = Writer::new(engine, Log::ReadOnly, &self.disk, options)?;
-            *tail = new_tail;
-            *lock(writer) = Arc::new(new.in_dir(&self.disk, &self.dir, options));
-            renewals.release();
-        }
-        renewals.note_caught_up(self.applied(), began_ms);
-
-        // Change feeds are waiting on this writer, and must move on if it was replaced.
-        current.listeners().notify();
-        Ok(())
-    }
-
-    /// Recovers a later state of a read-only store than `old`, whose open tables it reuses.
-    fn recover_after(
-        &self,
-        old: &engine::Engine,
-        options: &Options,
-        files: &Files,
-    ) -> Result<(engine::Engine, Option<Tail>)> {
-        let mut options = options.clone();
-        options.engine.engine.predecessor = old.as_predecessor();
-        let (engine, tail) = (files.recover)(&self.disk, &self.dir, &options, &files.descriptors)?;
-        if !continues(&engine, old, &options) {
-            let expected = "the store that this reader has opened".into();
-            let found = "another store, or an older copy; open it again".into();
-            let path = self.dir.clone();
-            return Err(strandline_wal::Error::Foreign { path, expected, found }.into());
-        }
-        Ok((engine, tail))
+        let role = Arc::clone(self.writer()?.role());
+        let Current::Replaceable(writer) = &self.writer else { return Ok(()) };
+        role.follow_files(writer)
     }
 
     /// Handles a row whose deadline has passed by `now_ms`. Returns it only if it was renewed.
     fn confirm_expiry(&self, row: Lapsed<'_>, now_ms: u64) -> Result<Option<(Deadline, Value)>> {
         let writer = self.writer_unchecked();
-        let Access::Reading { options, files: Some(files), renewals, .. } = &self.access else {
-            writer.note_expired(row.deadline);
-            return Ok(None);
-        };
-
-        renewals.find(row, now_ms, writer.engine(), |ahead| {
-            let current_ms = writer.wall_ms();
-            let followed = ahead.and_then(|Ahead { engine, tail, .. }| {
-                let tail = tail?.follow(&*self.disk, &self.dir, &engine)?;
-                Some((engine, Some(tail)))
-            });
-            let recover = || self.recover_after(writer.engine(), options, files);
-            let (engine, tail) = followed.map_or_else(recover, Ok)?;
-            Ok(Ahead { engine, tail, current_ms })
-        })
+        writer.role().confirm_expiry(&writer, row, now_ms)
     }
 
     /// Waits like [`current`](Self::current), but does not block.
     pub(crate) async fn catch_up_async(&self) -> Result<()> {
-        self.writer()?.machine().check_outside_command()?;
-        #[cfg(feature = "replicated")]
-        if let Some(replica) = self.writer()?.log().replica() {
-            return replica.catch_up_async().await;
+        let writer = self.writer()?;
+        writer.machine().check_outside_command()?;
+        match writer.role().catch_up_async() {
+            Some(caught_up) => caught_up.await,
+            None => Ok(()),
         }
-        self.lifecycle.check()
     }
 
     pub(crate) async fn retry_permit(&self) -> RetryPermit {
@@ -423,7 +325,7 @@ impl Store {
         let clock_ms = writer.machine().time_floor().lift(self.clock.observe(|| writer.wall_ms()));
         let seen_ms = writer.seen_expired_ms();
         if seen_ms > clock_ms
-            && let Access::Writing { purger: Some(purger), .. } = &self.access
+            && let Some(Jobs { purger: Some(purger), .. }) = &self.jobs
         {
             // Until the job has run, new keys get deadlines by the time that was wrong.
             purger.wake();
@@ -433,16 +335,14 @@ impl Store {
 
     /// Returns the time for a read of `view`, or of the latest state.
     pub(crate) fn read_time(&self, view: Option<&View>) -> ReadTime {
-        let current_ms = match (&self.access, view) {
-            (Access::Reading { renewals, .. }, Some(view)) => renewals.current_ms(view.index()),
-            _ => 0,
-        };
+        let of_view = |view: &View| self.writer_unchecked().role().current_ms(view.index());
+        let current_ms = view.map_or(0, of_view);
         ReadTime { now_ms: self.now_ms(), current_ms }
     }
 
     /// Returns the deadline of a key that is to live for `ttl` from `now_ms`.
     pub(crate) fn deadline(&self, ttl: Duration, now_ms: impl FnOnce() -> u64) -> Result<Deadline> {
-        let ttl = self.writer_unchecked().log().time_to_live(ttl)?;
+        let ttl = self.writer_unchecked().role().time_to_live(ttl)?;
         Ok(Deadline::after(now_ms(), ttl))
     }
 
@@ -485,7 +385,7 @@ impl Store {
     }
 
     pub(crate) fn wake_purger(&self) {
-        if let Access::Writing { purger: Some(purger), .. } = &self.access
+        if let Some(Jobs { purger: Some(purger), .. }) = &self.jobs
             && (!self.is_purging.swap(true, Ordering::Relaxed)
                 | self.is_purger_resting.swap(false, Ordering::Relaxed))
         {
@@ -558,11 +458,11 @@ impl Store {
         let writer = self.writer()?;
         writer.machine().check_outside_command()?;
 
-        match &self.access {
+        match &self.jobs {
             // A blocking write must not overtake queued async writes, so it joins the queue. The
             // exception is a thread that holds a key lock (see `key_locks`): the queue may be
             // waiting for that lock.
-            Access::Writing { queue, .. } if !queue.is_empty() && !writer.has_key_lock() => {
+            Some(Jobs { queue, .. }) if !queue.is_empty() && !writer.has_key_lock() => {
                 queue.submit(write)?.wait()
             }
             // The size of a command's writes is known only once it has run, so it is throttled
@@ -589,16 +489,17 @@ impl Store {
     async fn commit_uncounted_async(&self, write: Arc<Write>) -> Result<Position> {
         self.writer()?.machine().check_outside_command()?;
 
-        match &self.access {
+        match &self.jobs {
             #[cfg(feature = "simulation")]
-            Access::Writing { writer, .. } if self.is_in_cluster_test() => {
+            Some(_) if self.is_in_cluster_test() => {
+                let writer = self.writer_unchecked();
                 let mut appended = writer.append(write)?;
-                if let crate::roles::Appended::Proposed(ticket) = &mut appended {
+                if let crate::writer::role::Appended::Proposed(ticket) = &mut appended {
                     ticket.finished().await;
                 }
                 writer.finish(appended)
             }
-            Access::Writing { queue, .. } if !self.is_simulated => queue.commit(write).await,
+            Some(Jobs { queue, .. }) if !self.is_simulated => queue.commit(write).await,
             _ => self.commit_uncounted(write),
         }
     }
@@ -621,12 +522,8 @@ impl Store {
         let was_open = self.lifecycle.check().is_ok();
         self.lifecycle.close()?;
         self.cold_reads.close();
-        let Access::Writing { queue, writer, .. } = &self.access else {
-            if let Access::Reading { renewals, .. } = &self.access {
-                renewals.release();
-            }
-            return self.writer_unchecked().close();
-        };
+        let writer = self.writer_unchecked();
+        let Some(Jobs { queue, .. }) = &self.jobs else { return writer.close() };
 
         self.stop_jobs();
         self.monitor.stop();
@@ -641,7 +538,7 @@ impl Store {
 
     /// Stops the jobs that use the writer.
     pub(crate) fn stop_jobs(&self) {
-        let Access::Writing { purger, resumer, .. } = &self.access else { return };
+        let Some(Jobs { purger, resumer, .. }) = &self.jobs else { return };
         if let Some(job) = purger {
             job.stop();
         }
@@ -655,7 +552,7 @@ impl Store {
     pub(crate) fn check_directory(&self) -> Result<()> {
         let path = engine::log_dir(&self.dir);
         if self.is_simulated
-            || !self.writer_unchecked().log().is_local()
+            || !self.writer_unchecked().role().is_local()
             || self.disk.exists(&path)?
         {
             return Ok(());
@@ -667,24 +564,11 @@ impl Store {
 impl Drop for Store {
     fn drop(&mut self) {
         // After a fork, the files belong to the parent, and the threads do not exist.
-        let is_forked = self.lifecycle.is_forked();
-        if is_forked {
-            std::mem::forget(Arc::clone(&self.cold_reads));
-        }
-
-        match &self.access {
-            Access::Writing { queue, writer, purger, resumer, .. } if is_forked => {
-                std::mem::forget((Arc::clone(queue), Arc::clone(writer)));
-                std::mem::forget((purger.clone(), resumer.clone()));
-            }
-            Access::Writing { queue, .. } => {
-                self.stop_jobs();
-                queue.stop();
-            }
-            Access::Reading { writer, renewals, .. } if is_forked => {
-                std::mem::forget((Arc::clone(writer), Arc::clone(renewals)));
-            }
-            Access::Reading { .. } => {}
+        if self.lifecycle.is_forked() {
+            std::mem::forget((Arc::clone(&self.cold_reads), self.jobs.take(), self.writer.clone()));
+        } else if let Some(Jobs { queue, .. }) = &self.jobs {
+            self.stop_jobs();
+            queue.stop();
         }
     }
 }
@@ -692,78 +576,11 @@ impl Drop for Store {
 #[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
 fn not_inherited(writer: &Writer, dir: &Path) -> NotInherited {
     #[cfg(feature = "replicated")]
-    if let Some(host) = writer.log().replica().and_then(|replica| replica.host().real()) {
+    if let Some(host) = writer.role().replica().and_then(|replica| replica.host().real()) {
         let address = host.node().local_address();
         return NotInherited::new(host.group().id().log_dir(dir), Some(address));
     }
     NotInherited::new(engine::log_dir(dir), None)
-}
-
-/// Returns whether `new` can be a later state of the same store as `old`. Handles know a keyspace
-/// only by its number, so in another store they would silently read other data.
-fn continues(new: &engine::Engine, old: &engine::Engine, options: &Options) -> bool {
-    // A reader that finds no log creates one in memory, whose id says nothing about the store.
-    let has_same_log = [new.log().id(), options.engine.wal.new_log_id].contains(&old.log().id());
-
-    // A copy of the directory has the same log id, but may have created other keyspaces since.
-    let view = old.view();
-    let has_same_keyspaces = view.keyspaces().into_iter().all(|(id, name)| {
-        let then = new.keyspace_name_at(id, view.index());
-        then.map_or_else(|| new.keyspace_name(id).is_some(), |then| then == name)
-    });
-
-    // Only a stale replica can lose entries, because its log may be uncommitted.
-    let is_older = new.applied() < old.applied();
-    #[cfg(feature = "replicated")]
-    let is_older = is_older && options.stale_replica.is_none();
-
-    has_same_log && has_same_keyspaces && !is_older
-}
-
-/// Recovers the engine and the journal of a store that is not replicated.
-pub(crate) fn recover_local(
-    disk: Arc<dyn Disk>,
-    path: &Path,
-    options: &Options,
-    page_cache: impl FnOnce(&Path) -> PageCache,
-) -> Result<(engine::Engine, Journal)> {
-    let foreign = || {
-        let expected = "a store that is not replicated".into();
-        let found = "the directory of a server or a replicated store".into();
-        Err(strandline_wal::Error::Foreign { path: path.into(), expected, found }.into())
-    };
-
-    // This check precedes recovery, which would discard a suspect tail of the WAL. A replica needs
-    // that tail to know that it may have lost entries.
-    if is_of_node(&*disk, path)? {
-        return foreign();
-    }
-    engine::Engine::refuse_incomplete_restore(&*disk, path)?;
-    let engine = engine::Engine::open_on_disk(Arc::clone(&disk), path, options.engine.clone())?;
-    if !engine.machine_state().is_empty() {
-        // A server or a replica has saved the state of its state machine here. Our next flush would
-        // discard that state, and the keys may have the server's encoding.
-        return foreign();
-    }
-
-    let is_deterministic = !options.engine.background;
-    let journal = Journal::recover(disk, path, &engine, page_cache(path), is_deterministic)?;
-    Ok((engine, journal))
-}
-
-/// Fails unless the directory holds a store.
-pub(crate) fn check_exists(disk: &dyn Disk, path: &Path) -> Result<()> {
-    if disk.exists(&engine::state_dir(path))? || is_of_node(disk, path)? {
-        return Ok(());
-    }
-    Err(Error::NotFound { path: path.into() })
-}
-
-/// Returns whether a node of a cluster has used the directory. The names are those of
-/// `strandline_replication`, on which the library depends only with the feature `replicated`.
-pub(crate) fn is_of_node(disk: &dyn Disk, dir: &Path) -> Result<bool> {
-    Ok(disk.exists(&dir.join("cluster-map"))?
-        || disk.exists(&engine::group_dir(dir).join("hard-state"))?)
 }
 
 /// Whether a store was closed, and whether this is still the process that opened it.

@@ -72,8 +72,8 @@ fn a_reader_hides_the_key_and_an_erasure_accepts_the_file() {
     assert_eq!(keys(&db), ["long"]);
 
     let options = Db::options().read_only(true);
-    let reader = crate::roles::reader::open(disk.mount(), "/db".as_ref(), &options).unwrap();
-    assert_eq!(keys(&Db::of(reader.into())), ["long"]);
+    let reader = Db::open_reader(disk.mount(), "/db".as_ref(), &options).unwrap();
+    assert_eq!(keys(&reader), ["long"]);
     db.erase_deleted().unwrap();
 }
 

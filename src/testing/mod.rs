@@ -35,7 +35,6 @@ use strandline_disk::{Disk, SimulatedDisk};
 
 use crate::commit::lock;
 use crate::roles::local::journal::PageCache;
-use crate::roles::reader;
 use crate::store::Store;
 use crate::test_scope::{Substitute, log_id, resolve};
 use crate::types::error::panic_message;
@@ -123,7 +122,7 @@ impl TestDisk {
         let mut options = options.clone();
         options.is_simulated = true;
         if options.is_read_only {
-            return Ok(Db::of(reader::open(self.mount(), path, &options)?.into()));
+            return Db::open_reader(self.mount(), path, &options);
         }
 
         options.engine.background = false;

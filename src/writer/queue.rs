@@ -38,9 +38,9 @@ use strandline_engine::Pause;
 
 use super::Writer;
 use crate::commit::{Write, lock};
-use crate::roles::Appended;
 use crate::state::waiting;
 use crate::state::waiting::block_on;
+use crate::writer::role::Appended;
 use crate::{Error, MemoryReservation, Position, Result};
 
 /// A pass takes writes until it has this many of them, or this many bytes.
@@ -130,7 +130,8 @@ impl Queue {
 
     /// Commits a write without blocking.
     pub(crate) async fn commit(self: &Arc<Self>, write: Arc<Write>) -> Result<Position> {
-        let Some(appended) = self.is_empty().then(|| self.writer.try_append(&write)).flatten()
+        let Some(appended) =
+            self.is_empty().then(|| self.writer.role().try_append(&self.writer, &write)).flatten()
         else {
             return self.submit(write)?.outcome().await;
         };
@@ -158,7 +159,7 @@ impl Queue {
         // transaction is validated by repeating its reads. That happens here, on the caller's
         // thread. In the job it would delay all other writes, and on any other thread it would let
         // the caller's later writes overtake this one.
-        if !self.writer.validate_if_old(&write)? {
+        if !self.writer.role().validate_if_old(&self.writer, &write)? {
             return Err(Error::Conflict);
         }
 
@@ -181,7 +182,7 @@ impl Queue {
 
     fn new_entry(&self, write: Arc<Write>) -> (Queued, Outcome) {
         let memory = self.reserve(write.size());
-        let cost = self.writer.log().cost(&write);
+        let cost = self.writer.role().cost(&write);
         let (reply, outcome) = oneshot::channel();
         let submitted = Instant::now();
         (Queued { write, appended: None, pause: None, reply, submitted, cost, memory }, outcome)
@@ -222,7 +223,7 @@ impl Queue {
         };
 
         let resolver = Arc::clone(&jobs.resolver);
-        self.writer.log().on_finished(move || resolver.wake());
+        self.writer.role().on_finished(Box::new(move || resolver.wake()));
         Ok(jobs)
     }
 
@@ -278,7 +279,7 @@ impl Queue {
     }
 
     fn take_pass(&self) -> Vec<Queued> {
-        let window_size = self.writer.log().window_size();
+        let window_size = self.writer.role().window_size();
         let room = window_size.saturating_sub(lock(&self.in_flight).cost);
 
         let mut waiting = lock(&self.waiting);
@@ -305,8 +306,8 @@ impl Queue {
         };
 
         // Append everything before waiting, so that it shares one fsync.
-        let log = self.writer.log();
-        let overdue = log.overdue();
+        let role = self.writer.role();
+        let overdue = role.overdue();
         let append = |queued: &mut Queued| match (queued.appended.take(), &overdue) {
             (Some(appended), _) => Ok(appended),
             (_, Some((before, error))) if queued.submitted < *before => Err(error.clone()),
@@ -325,7 +326,7 @@ impl Queue {
         for (mut queued, appended) in pass.into_iter().zip(appended) {
             match appended {
                 // Even a write that awaits nothing is resolved after the earlier ones.
-                Ok(appended) if log.is_replicated() => {
+                Ok(appended) if role.finishes_in_background() => {
                     last_awaited = last_awaited.max(appended.awaited());
                     queued.memory = self.reserve(queued.cost);
                     in_flight.cost += queued.cost;
@@ -339,9 +340,10 @@ impl Queue {
 
         // The log reports only the writes that become visible from now on.
         if let Some(sequence) = last_awaited {
-            log.finish_in_background(sequence);
+            role.finish_in_background(sequence);
         }
-        if first_awaited.is_some_and(|awaited| awaited <= Some(log.visible(self.writer.engine()))) {
+        if first_awaited.is_some_and(|awaited| awaited <= Some(role.visible(self.writer.engine())))
+        {
             self.jobs().resolver.wake();
         }
 
@@ -351,7 +353,7 @@ impl Queue {
 
         let mut pace = lock(&self.pace);
         let previous = pace.pass_ended.replace(Instant::now());
-        pace.is_brisk = log.is_local()
+        pace.is_brisk = !role.finishes_in_background()
             && previous.is_some_and(|ended| first_submitted < ended + waiting::SPIN_MAX);
         Next::Now
     }
@@ -365,7 +367,7 @@ impl Queue {
 
     /// Resolves the first writes in flight, as far as that needs no wait. Returns their number.
     fn resolve_visible(&self) -> usize {
-        let visible = Some(self.writer.log().visible(self.writer.engine()));
+        let visible = Some(self.writer.role().visible(self.writer.engine()));
         let mut in_flight = lock(&self.in_flight);
         let is_visible = |(_, appended): &&(_, Appended)| appended.awaited() <= visible;
         let count = in_flight.writes.iter().take(PASS_LEN).take_while(is_visible).count();

@@ -4,7 +4,8 @@ use strandline_disk::SimulatedDisk;
 
 use super::*;
 use crate::keys::range::Bounds;
-use crate::roles::local::journal::PageCache;
+use crate::roles::local::Local;
+use crate::roles::local::journal::{Journal, PageCache};
 
 fn open() -> Writer {
     let mut options = Options::default();
@@ -13,7 +14,7 @@ fn open() -> Writer {
     let dir = "/db".as_ref();
     let engine = engine::Engine::open_on_disk(disk.clone(), dir, options.engine.clone()).unwrap();
     let journal = Journal::recover(disk.clone(), dir, &engine, PageCache::UNKNOWN, true).unwrap();
-    Writer::new(engine, Log::Local(journal.into()), &disk, &options).unwrap()
+    Writer::new(engine, Local::new(journal), &disk, &options).unwrap()
 }
 
 fn reads(set: ReadSet, (snapshot, sequence): (Layered, u64)) -> Reads {
@@ -26,7 +27,6 @@ fn reads(set: ReadSet, (snapshot, sequence): (Layered, u64)) -> Reads {
         deadline: Deadline::NEVER,
         forbids_puts: false,
         watch: std::sync::OnceLock::new(),
-        #[cfg(feature = "replicated")]
         proof: Vec::new(),
     }
 }
@@ -97,8 +97,8 @@ fn an_old_transaction_is_validated_before_it_is_appended() {
     let appended = writer.append(Arc::new(Write::durable(Action::Batch(batch))));
     writer.finish(appended.unwrap()).unwrap();
 
-    assert!(!writer.validate_if_old(&changed).unwrap());
-    assert!(writer.validate_if_old(&kept).unwrap());
-    assert!(writer.check_history(kept.reads.as_ref().unwrap()).is_ok());
+    assert!(!writer.role.validate_if_old(&writer, &changed).unwrap());
+    assert!(writer.role.validate_if_old(&writer, &kept).unwrap());
+    assert!(writer.role.check_reads(&writer, kept.reads.as_ref().unwrap()).is_ok());
     writer.finish(writer.append(kept).unwrap()).unwrap();
 }

@@ -26,7 +26,6 @@ use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
 use crate::state::waiting;
 use crate::store::Store;
-use crate::writer::Reach;
 use crate::{Error, Position, Result};
 
 /// The most attempts after the first. Each holds its key lock for twice as long as the one before
@@ -79,7 +78,7 @@ impl DeletedRanges {
         }
 
         let writer = store.writer()?;
-        let reach = if writer.log().is_replicated() { Reach::AllNodes } else { Reach::ThisProcess };
+        let reach = writer.role().full_reach();
         let mut claim = Claim::default();
         claim.extend(&set, &ReadSet::default());
 

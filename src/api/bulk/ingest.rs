@@ -400,12 +400,11 @@ impl Target {
 impl Sink {
     fn new(db: &Db) -> Result<Self> {
         let writer = db.store().writer()?;
-        writer.log().check_writable()?;
+        writer.role().check_writable()?;
         // An interrupted attempt may still hold the space that this one needs.
         abandoned::discard(&writer)?;
 
-        // An archiver holds the log, and needs all data to pass through it.
-        if writer.log().is_local() && !writer.engine().is_log_held() {
+        if writer.role().accepts_tables(writer.engine()) {
             return Ok(Sink::Tables(Box::new(writer.engine().begin_ingestion())));
         }
         let keyspace = Temporary::create(db, &Layout::new::<Bytes, Bytes>("", false))?;
@@ -448,7 +447,7 @@ fn commit_tables(
     ranges: &engine::Batch,
     write: LastWrite,
 ) -> Result<Position> {
-    assert!(!db.store().writer()?.log().is_replicated(), "other replicas would lack these tables");
+    assert!(!db.store().writer()?.role().is_replicated(), "other replicas would lack these tables");
     let entry = tables.finish(ranges)?;
     let mut committing = Committing { tables: Some(tables), write: None };
     write
@@ -467,10 +466,7 @@ fn commit_staged(
     // A committed entry cannot be refused, so the space is reserved and the tables are written
     // before it is proposed.
     writer.ingestion_space().require(staging.id(), batches)?;
-    #[cfg(feature = "replicated")]
-    if let Some(replica) = writer.log().replica() {
-        crate::roles::replica::preparation::prepare(replica.real_host()?, staging.id(), batches)?;
-    }
+    writer.role().prepare_ingestion(staging.id(), batches)?;
     writer.ingestion_space().prepare(staging.id(), batches.last())?;
 
     let source = IngestSource::Staged(staging.id());

@@ -120,7 +120,7 @@ impl Db {
         self.check_unused(to)?;
 
         let writer = self.store().writer()?;
-        writer.log().check_writable()?;
+        writer.role().check_writable()?;
         abandoned::discard(&writer)?;
 
         // The copy is filled under a hidden name and renamed at the end, so a crash never leaves an
@@ -158,7 +158,7 @@ impl Db {
     /// calls `plan` again.
     fn commit_renaming(&self, plan: impl Fn() -> Result<Vec<u8>>) -> Result<()> {
         closure::check_outside(self.store())?;
-        self.store().writer()?.expect_renaming();
+        self.store().writer()?.role().expect_renaming();
         for _ in 0..ATTEMPTS_MAX {
             match self.store().commit(Write::durable(Action::Entry(plan()?))) {
                 Err(Error::Conflict) => {}

@@ -34,7 +34,7 @@ impl Temporary {
         let future = (0..=FUTURE_NAME_LEN_MAX).rev().find_map(|len| layout.name().get(..len));
         let name = format!(
             "{PREFIX}{}.{:x}.{}.",
-            abandoned::own_node(&writer),
+            writer.role().node_id(),
             store.new_token(),
             future.unwrap_or_default()
         );

@@ -315,7 +315,7 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
     /// [`Error::Cancelled`](crate::Error::Cancelled).
     pub fn compact_range(&self, range: impl KeyRange<K>) -> Result<()> {
         let cancel = self.store.engine()?.cancel_token();
-        self.store.writer()?.log().check_writable()?;
+        self.store.writer()?.role().check_writable()?;
         self.check_exists()?;
         if self.layout.expires() && Bounds::of(&range)? == Bounds::default() {
             orphans::run(&**self.store.writer()?, self.id, &cancel)?;
@@ -419,7 +419,7 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
         is_expected: impl Fn(Option<V::Owned>) -> bool,
         new: Option<impl AsValue<V> + Copy>,
     ) -> Result<bool> {
-        self.store.writer()?.log().check_writable()?;
+        self.store.writer()?.role().check_writable()?;
         self.check_exists()?;
 
         // Each attempt of the transaction needs the key, but `impl AsKey` cannot be copied. The key

@@ -22,10 +22,11 @@ use super::transaction::{OpenSnapshot, Transaction};
 use crate::commit::history::{ReadSet, WriteSet};
 use crate::commit::key_locks::{Claim, TIME_LIMIT_MIN};
 use crate::commit::{OnConflict, Write};
-use crate::roles::Appended;
 use crate::state::waiting;
 use crate::store::Store;
-use crate::writer::{KeyLock, Reach, Writer};
+use crate::writer::Writer;
+use crate::writer::key_lock::{KeyLock, Reach};
+use crate::writer::role::Appended;
 use crate::{Durability, Error, Position, Result, StorageError};
 
 /// A conflict is reported after `ATTEMPTS_MAX` attempts, or after `OVERRUNS_MAX` attempts that
@@ -197,7 +198,7 @@ fn retry<T, E: From<Error>>(
     let writer = store.writer()?;
 
     // The number of attempts in a crash test must not depend on the time.
-    let is_real_and_local = writer.log().is_local() && store.simulated_disk().is_none();
+    let is_real_and_local = writer.role().is_local() && store.simulated_disk().is_none();
     let mut began = attempts.began;
     for _ in 0..OPTIMISTIC_RETRIES_MAX {
         let failed = waiting::now();
@@ -231,8 +232,7 @@ fn retry<T, E: From<Error>>(
         attempts.learn(&last, is_escalated);
         drop(last);
 
-        let is_announced = is_escalated && writer.log().is_replicated();
-        let reach = if is_announced { Reach::AllNodes } else { Reach::ThisProcess };
+        let reach = if is_escalated { writer.role().full_reach() } else { Reach::ThisProcess };
 
         // Reuse the previous request if possible. `KeyLock::acquire` then blocks until no earlier
         // claim conflicts with this one.
@@ -252,6 +252,7 @@ fn retry<T, E: From<Error>>(
         // The lock is normally released before the wait for the disk, so that its next holder can
         // share this fsync. It is kept after a conflict, for the next attempt. An announced lock is
         // kept too, because the replicas may still reject the write.
+        let is_announced = reach == Reach::AllNodes;
         kept = (is_announced || matches!(appended, Appended::Conflict { .. })).then_some(key_lock);
         let proposed = waiting::now();
         let timer = store.monitor().begin_commit(&write);

@@ -133,7 +133,7 @@ fn record<K: KeyType>(
 /// store.
 pub(crate) fn reserve_internal_keyspace(store: &Store) -> Result<()> {
     let is_missing = store.engine()?.keyspace(INTERNAL_KEYSPACE).is_none();
-    if is_missing && store.writer()?.log().is_local() {
+    if is_missing && store.writer()?.role().is_local() {
         store.commit(Write::durable(Action::CreateKeyspace(INTERNAL_KEYSPACE.into())))?;
     }
     Ok(())
@@ -276,7 +276,7 @@ pub(crate) fn delete(store: &Arc<Store>, id: KeyspaceId) -> Result<()> {
 
 /// Returns the risk to the keyspace `id`, by its schema on this node.
 pub(super) fn risk(store: &Store, id: KeyspaceId, guard: &Guard) -> Result<Risk> {
-    let is_local = store.writer()?.log().is_local();
+    let is_local = store.writer()?.role().is_local();
     guard.risk(store.losses().openings().filter(|_| is_local), || read_row(store, id))
 }
 

@@ -34,7 +34,7 @@ use crate::keys::layout::Deadline;
 use crate::keys::merge::Merge;
 use crate::keys::overlay::{self, Layered, Overlay};
 use crate::keys::range::Bounds;
-#[cfg(feature = "replicated")]
+#[cfg(feature = "simulation")]
 use crate::roles::replica::proof;
 use crate::store::Store;
 use crate::store::cold_reads::Lookups;
@@ -150,11 +150,7 @@ impl OpenSnapshot {
         Ok(Some(Reads {
             // The history lacks the writes of other nodes, so the replicas validate the reads
             // again, by the hashes in this proof.
-            #[cfg(feature = "replicated")]
-            proof: match self.store.replica() {
-                Some(_) => proof::limit(proof::prove(&set, &self.snapshot)?, deadline),
-                None => Vec::new(),
-            },
+            proof: self.store.writer_unchecked().role().prove(&set, &self.snapshot, deadline)?,
             set,
             snapshot: self.snapshot.clone(),
             sequence: self.sequence,

@@ -240,7 +240,7 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         };
         let writer = store.writer()?;
         let row = match view.source {
-            Source::Latest if writer.log().is_replicated() => Poll::Pending,
+            Source::Latest if writer.role().catch_up_async().is_some() => Poll::Pending,
             Source::Latest => read(&writer.engine().view())?,
             Source::Snapshot(snapshot) => read(snapshot.engine_view()?)?,
             Source::Transaction(tx) => match tx.written(tx.open()?, keyspace, key) {

@@ -148,7 +148,7 @@ impl Group {
             return Ok(Snapshot::new(Arc::clone(&self.0), Ok(view)));
         }
 
-        self.replica()?.catch_up(max_age)?;
+        self.replica()?.catch_up_within(max_age)?;
         Ok(Snapshot::new(Arc::clone(&self.0), Ok(Arc::new(self.0.engine()?.view()))))
     }
 

@@ -17,7 +17,7 @@ use strandline_node::backup::{Layout, prepare_founder, replaying};
 use crate::commit::INTERNAL_KEYSPACE;
 use crate::roles::replica::format::INTERNAL;
 use crate::roles::replica::handler::RequestHandler;
-use crate::store::is_of_node;
+use crate::state::directory::is_of_node;
 use crate::{Db, Error, Result};
 
 /// Adds the local store in `dir` to a node's options, if there is one with data.

@@ -13,7 +13,6 @@ use strandline_replication::cluster::{DEFAULT_DATABASE, RecoveryPlan};
 use super::local_data::bring_local_store;
 use super::{ModeChange, NodeOptions};
 use crate::commit::lock;
-use crate::roles::Log;
 use crate::roles::replica::ReplicatedLog;
 use crate::roles::replica::handler::RequestHandler;
 use crate::roles::replica::host::RealHost;
@@ -190,12 +189,11 @@ impl Node {
         let host = Arc::new(RealHost::new(node.clone(), group, owns_node));
         let replica = ReplicatedLog::start(Proposer::new(host, timeout), shared)?;
 
-        let store =
-            Arc::new(Store::new(engine, Log::Replicated(replica), disk, node.dir(), options)?);
-        self.0.preparations.add(&node, id, store.writer()?.ingestion_space());
-        lock(&self.0.stores).insert(id, Arc::downgrade(&store));
+        let db = Db::open_as(Arc::new(replica), engine, disk, node.dir(), options)?;
+        self.0.preparations.add(&node, id, db.store().writer()?.ingestion_space());
+        lock(&self.0.stores).insert(id, Arc::downgrade(db.store()));
         self.keep_backups(&node, options)?;
-        Ok(Db::of(store))
+        Ok(db)
     }
 
     /// Starts the backups of every open store that has none, if any store has asked for them. A

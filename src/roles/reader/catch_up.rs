@@ -20,7 +20,6 @@ use strandline_engine::{Entry, EntryKind, Index, KeyspaceCommand, ManifestEnd};
 use strandline_wal::Follower;
 
 use crate::roles::local::journal::tail::JournalTail;
-use crate::{Options, Result};
 
 /// The most bytes that a reader adds to its WAL, which is in memory, before it recovers again.
 const APPENDED_LEN_MAX: usize = 64 << 20;
@@ -31,16 +30,6 @@ const PADDING_LEN: usize = 4 << 10;
 /// The table files that a reader holds open. All its successive engines share this list, to limit
 /// the number of descriptors.
 pub(crate) type Descriptors = Arc<Mutex<Vec<Weak<dyn File>>>>;
-
-/// Returns an engine with every write that was acknowledged before the call, and its tail.
-type Recover =
-    fn(&Arc<dyn Disk>, &Path, &Options, &Descriptors) -> Result<(engine::Engine, Option<Tail>)>;
-
-/// The means by which a reader recovers from its writer's files again.
-pub(crate) struct Files {
-    pub recover: Recover,
-    pub descriptors: Descriptors,
-}
 
 /// A reader's place in the files of a local store.
 pub(crate) struct Tail {

@@ -13,11 +13,12 @@
 //! To catch up, a reader applies the new entries at the [tail](self::catch_up) of the
 //! files. After a flush or a compaction it recovers again, but reuses the tables that it has open.
 
-pub(crate) mod catch_up;
+mod catch_up;
 mod disk;
-pub(crate) mod renewals;
+mod renewals;
 #[cfg(feature = "replicated")]
 mod replica;
+mod role;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -26,14 +27,15 @@ use std::sync::Arc;
 use strandline_disk::{Disk, io_error};
 use strandline_engine as engine;
 
-use self::catch_up::{Descriptors, Files, Tail};
-use super::Log;
-use super::local::journal;
-use super::local::journal::PageCache;
+use self::catch_up::{Descriptors, Tail};
+use self::disk::CopyOnWrite;
+pub(crate) use self::role::Reader;
+use crate::roles::local;
+use crate::roles::local::journal::{self, PageCache};
 use crate::state::clock;
-use crate::store::{Store, recover_local};
+use crate::state::directory::is_of_node;
+use crate::writer::Writer;
 use crate::{Error, Options, Result};
-use disk::CopyOnWrite;
 
 /// Recovery is tried up to `ATTEMPTS_MAX` times. An error that occurs `REPEATS_MIN` times in a row
 /// is taken to be real, and not the result of a race with the writer.
@@ -45,7 +47,7 @@ pub fn copy_on_write(real: Arc<dyn Disk>) -> Arc<dyn Disk> {
     Arc::new(CopyOnWrite::new(real, Descriptors::default()))
 }
 
-pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Store> {
+pub(crate) fn open(disk: &Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Writer> {
     let path = &std::path::absolute(path).map_err(|error| io_error("open", path, 0, error))?;
 
     // Nothing should be flushed or compacted, because the results would only take memory.
@@ -61,9 +63,10 @@ pub(crate) fn open(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Resul
 
     let began = if options.is_simulated { disk.now() } else { clock::since_epoch() };
     let descriptors = Descriptors::default();
-    let (engine, tail) = recover(&disk, path, &options, &descriptors)?;
-    let store = Store::new(engine, Log::ReadOnly, disk, path, &options)?;
-    Ok(store.following(Files { recover, descriptors }, tail, began.as_millis() as u64))
+    let (engine, tail) = recover(disk, path, &options, &descriptors)?;
+    let reader = Reader::new(Arc::clone(disk), path, options, descriptors, tail);
+    reader.note_caught_up(&engine, began.as_millis() as u64);
+    reader.writer(engine)
 }
 
 /// Returns an engine with every write that was acknowledged before the call, and the place from
@@ -75,7 +78,7 @@ fn recover(
     descriptors: &Descriptors,
 ) -> Result<(engine::Engine, Option<Tail>)> {
     // Raft may truncate the log of a replica at any time, so only a local store's can be followed.
-    let is_local = !crate::store::is_of_node(&**real, path)?;
+    let is_local = !is_of_node(&**real, path)?;
     let tail = is_local.then(|| Tail::find(&**real, path)).flatten();
 
     let mut message = String::new();
@@ -118,7 +121,7 @@ fn recover_once(
     has_failed: bool,
 ) -> Result<engine::Engine> {
     let group = options.engine.group;
-    if !disk.exists(&group.state_dir(path))? && !crate::store::is_of_node(&*disk, path)? {
+    if !disk.exists(&group.state_dir(path))? && !is_of_node(&*disk, path)? {
         return Err(Error::NotFound { path: path.into() });
     }
 
@@ -139,7 +142,7 @@ fn recover_once(
     if options.stale_replica.is_some() {
         return replica::recover(disk, path, options);
     }
-    let (engine, _) = recover_local(disk, path, options, |_| PageCache::UNKNOWN)?;
+    let (engine, _) = local::recover(disk, path, options, |_| PageCache::UNKNOWN)?;
     written.check(&engine)?;
     Ok(engine)
 }
@@ -254,7 +257,7 @@ mod tests {
         options.engine = options.engine.for_salvage();
         options.is_simulated = true;
         let disk = Overtaken { disk: disk.mount(), writer: Some(writer.clone()).into() };
-        let reader = Db::of(open(Arc::new(disk), "/db".as_ref(), &options).unwrap().into());
+        let reader = Db::open_reader(Arc::new(disk), "/db".as_ref(), &options).unwrap();
         assert!(reader.contains_key("untouched").unwrap());
         assert_eq!(reader.get("key").unwrap().unwrap(), "new");
     }

@@ -15,21 +15,13 @@
 
 use std::sync::Mutex;
 
-use strandline_engine::{Engine, Index, KeyspaceId};
+use strandline_engine::{Engine, Index};
 
 use super::catch_up::Tail;
 use crate::commit::lock;
-use crate::keys::layout::{Deadline, Layout};
+use crate::keys::layout::Deadline;
+use crate::writer::role::Lapsed;
 use crate::{Error, Result, Value};
-
-/// A row of a reader whose deadline has passed.
-pub(crate) struct Lapsed<'a> {
-    pub keyspace: KeyspaceId,
-    pub layout: &'a Layout,
-    pub row_key: &'a [u8],
-    pub deadline: Deadline,
-    pub value: Value,
-}
 
 /// A reader's knowledge of its writer's later writes.
 #[derive(Default)]

@@ -63,6 +63,7 @@ use crate::commit::{Action, Write, lock};
 use crate::keys::layout::Layout;
 use crate::state::waiting;
 use crate::state::waiting::block_on;
+use crate::writer::role::Proposal;
 use crate::{CommandError, Error, Leadership, Position, Result};
 
 /// There is no sign of progress while a write is on its way to the leader. Its timeout is therefore
@@ -176,18 +177,23 @@ pub(crate) struct Ticket {
     write: Arc<Write>,
 }
 
-impl Ticket {
-    pub(crate) fn sequence(&self) -> u64 {
+impl Proposal for Ticket {
+    fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// Completes once the write has an outcome.
     #[cfg(feature = "simulation")]
-    pub(crate) async fn finished(&mut self) {
+    fn finished(&mut self) -> waiting::Wait<'_> {
         self.proposer.send();
-        self.received = (&mut self.outcome).await.ok();
+        Box::pin(async { self.received = (&mut self.outcome).await.ok() })
     }
 
+    fn wait(self: Box<Self>) -> Result<Position> {
+        Ticket::wait(*self)
+    }
+}
+
+impl Ticket {
     pub(crate) fn wait(mut self) -> Result<Position> {
         let outcome =
             self.received.take().or_else(|| self.outcome.try_recv().ok()?).or_else(|| {

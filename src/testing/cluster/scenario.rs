@@ -34,11 +34,9 @@ use super::operator::{self, Operator, Work};
 use super::program::{CLIENTS_PER_NODE, Duty, Instance, Program, Run};
 use super::report::Report;
 use crate::commit::lock;
-use crate::roles::Log;
 use crate::roles::replica::ReplicatedLog;
 use crate::roles::replica::handler::{HandlerState, RequestHandler};
 use crate::roles::replica::proposer::Proposer;
-use crate::store::Store;
 use crate::testing::Stop;
 use crate::types::error::panic_message;
 use crate::{Db, Options};
@@ -505,9 +503,8 @@ fn open_store(world: &mut World, id: ReplicaId) -> (Db, Arc<SimulatedHost>, Arc<
     options.engine.background = false;
 
     let engine = process.engine().clone();
-    let store =
-        Store::new(engine, Log::Replicated(log), node.disk.mount(), Path::new(DIR), &options);
-    (Db::of(Arc::new(store.expect("it starts no threads"))), host, proposer)
+    let db = Db::open_as(Arc::new(log), engine, node.disk.mount(), Path::new(DIR), &options);
+    (db.expect("it starts no threads"), host, proposer)
 }
 
 fn run_for(world: &mut World, duration: u64) -> CheckResult {

@@ -97,7 +97,7 @@ impl NodeBackups {
 }
 
 fn host_of(writer: &Writer) -> Option<&RealHost> {
-    writer.log().replica()?.host().real()
+    writer.role().replica()?.host().real()
 }
 
 /// Decides whether this node is responsible, and returns whether its worker must run.

@@ -145,7 +145,7 @@ impl Backups {
     pub(crate) fn review(&self, writer: &Writer) -> bool {
         let mut state = self.shared.state();
         let is_behind = state.archived.is_none_or(|(index, _)| index != writer.engine().applied());
-        let is_awaited = is_behind || writer.log().is_replicated();
+        let is_awaited = is_behind || writer.role().is_replicated();
         state.waiting_since = is_awaited.then(|| state.waiting_since.unwrap_or_else(Instant::now));
 
         let must_run = is_behind && state.is_responsible;
@@ -247,9 +247,9 @@ pub(crate) fn open_archiver(
     (disk, dir): (&Arc<dyn Disk>, &Path),
     target: &Target,
 ) -> Result<Archiver, Error> {
-    writer.log().check_writable().map_err(|error| Error::InvalidInput(error.to_string()))?;
+    writer.role().check_writable().map_err(|error| Error::InvalidInput(error.to_string()))?;
     #[cfg(feature = "replicated")]
-    if let Some(replica) = writer.log().replica() {
+    if let Some(replica) = writer.role().replica() {
         use strandline_node::backup::archiver;
 
         let host = replica.real_host().map_err(|error| Error::InvalidInput(error.to_string()))?;

@@ -102,7 +102,7 @@ impl Worker {
         let writer = context.writer()?;
         let applied = writer.engine().applied();
         // By a wrong clock, a backup could seem due, and would make the others seem older.
-        if !writer.log().knows_time() {
+        if !writer.role().knows_time() {
             return Err(Error::Unavailable("it does not know the time of its group yet".into()));
         }
         drop(writer);

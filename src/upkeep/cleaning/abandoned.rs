@@ -30,9 +30,6 @@ use crate::{Error, Result};
 /// token makes it unique.
 pub(crate) const PREFIX: &str = "strandline.temporary.";
 
-/// Stands for the node in a local store. The nodes of a cluster are numbered from 1.
-const LOCAL_NODE: u64 = 0;
-
 /// Ends the name of a marked keyspace.
 const MARK: char = '~';
 
@@ -58,7 +55,7 @@ pub(super) fn list(view: &View) -> Vec<(KeyspaceId, String, u64)> {
 /// call to mark them and a later one to drop them.
 pub(crate) fn discard(writer: &Writer) -> Result<()> {
     #[cfg(feature = "replicated")]
-    if let Some(replica) = writer.log().replica() {
+    if let Some(replica) = writer.role().replica() {
         // Until its earlier writes are visible, the job would find the same keyspaces and propose
         // the same writes again. Without a leader they would only wait for their timeout.
         let proposed = &writer.temporaries().proposed;
@@ -96,10 +93,10 @@ fn next_writes(writer: &Writer) -> Result<Vec<Arc<Write>>> {
 
     let mut writes = Vec::new();
     for (id, name, owner) in found {
-        let is_abandoned = if owner == own_node(writer) {
+        let is_abandoned = if owner == writer.role().node_id() {
             !writer.temporaries().is_held(name.trim_end_matches(MARK))
         } else {
-            has_left(writer, owner)
+            writer.role().has_left(owner)
         };
         if is_abandoned && name.ends_with(MARK) {
             assert!(is_internal(&name), "the job never drops a keyspace of the program");
@@ -109,32 +106,4 @@ fn next_writes(writer: &Writer) -> Result<Vec<Arc<Write>>> {
         }
     }
     Ok(writes)
-}
-
-/// Returns the id of this node, or [`LOCAL_NODE`].
-#[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
-pub(crate) fn own_node(writer: &Writer) -> u64 {
-    #[cfg(feature = "replicated")]
-    if let Some(replica) = writer.log().replica() {
-        return replica.host().id().0;
-    }
-    LOCAL_NODE
-}
-
-/// Returns whether another node is known to have no replica of this store. Only the leader decides
-/// that, because a follower may not know of a new member yet.
-#[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
-fn has_left(writer: &Writer, node: u64) -> bool {
-    #[cfg(feature = "replicated")]
-    if let Some(replica) = writer.log().replica() {
-        let Some(host) = replica.host().real() else { return false };
-        let node = strandline_node::NodeId(node);
-        let status = host.group().status();
-        return status.is_leader
-            && status.cluster.is_some_and(|own| own.replica.membership.on_node(node).is_none())
-            && host.node().map().is_some_and(|map| !map.hosts(host.group().id(), node));
-    }
-
-    // A local store has no other nodes. The keyspace came with the copy of a replica.
-    true
 }

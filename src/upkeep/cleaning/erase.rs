@@ -27,7 +27,6 @@ use strandline_engine::{Entry, EntryKind, Erasure, GroupId, Index, OpKind, Table
 
 use super::feeds::SkipEmpty;
 use super::{abandoned, purge};
-use crate::roles::Log;
 use crate::state::waiting;
 use crate::store::Store;
 use crate::writer::Writer;
@@ -49,7 +48,7 @@ struct Call<'a> {
 
 pub(crate) fn run(store: &Arc<Store>, skip_empty: SkipEmpty) -> Result<()> {
     let writer = store.writer()?;
-    writer.log().check_writable()?;
+    writer.role().check_writable()?;
     writer.machine().check_outside_command()?;
 
     let engine = writer.engine();
@@ -97,8 +96,8 @@ impl<'a> Call<'a> {
         // The tables come first. A replica that is behind has time to catch up meanwhile, and
         // otherwise gets a snapshot of clean tables.
         erasure.rewrite_tables(&self.cancel)?;
-        if let Log::Local(journal) = self.writer.log() {
-            journal.erase(self.engine)?;
+        if let Some(local) = self.writer.role().local() {
+            local.journal().erase(self.engine)?;
         }
         let log_holder = self.erase_log(&erasure, last)?;
         self.wait_for(|| Ok(erasure.remove_tables()?.map(table_holder).map(Error::NotErased)))?;
@@ -133,7 +132,7 @@ impl<'a> Call<'a> {
         let expiring = expiring_keyspaces(&self.engine.view());
         if !expiring.is_empty() && !canary!("library/erasure-keeps-expired-keys") {
             let unknown = || unavailable("this node knows no time on which a majority agrees");
-            let log = self.writer.log();
+            let log = self.writer.role();
             self.wait_for(|| Ok((!log.knows_time() || log.unconfirmed_ms() > 0).then(unknown)))?;
             let now_ms = self.store.now_ms();
             for (keyspace, layout) in &expiring {
@@ -153,7 +152,7 @@ impl<'a> Call<'a> {
         })?;
 
         #[cfg(feature = "replicated")]
-        if let Some(replica) = self.writer.log().replica() {
+        if let Some(replica) = self.writer.role().replica() {
             let sessions = replica.proposer().stored_replies()?;
             self.wait_for(|| {
                 let is_done = replica.proposer().release_replies(&sessions)?;
@@ -254,7 +253,7 @@ impl<'a> Call<'a> {
             EntryKind::BATCH => entry.command,
             EntryKind::FRAGMENT => return Ok(true),
             #[cfg(feature = "replicated")]
-            _ if self.writer.log().is_replicated() => match body_of(entry) {
+            _ if self.writer.role().is_replicated() => match body_of(entry) {
                 Some(Body::Write { batch, .. } | Body::Result { detail: [], batch, .. }) => batch,
                 // A reply can have any value that its command has read.
                 Some(Body::Result { .. }) => return Ok(true),

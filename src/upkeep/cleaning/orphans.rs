@@ -29,10 +29,10 @@ use crate::commit::history::ReadSet;
 use crate::keys::layout::{Layout, data_key, split_index_key};
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
-use crate::roles::Appended;
 use crate::writer::Writer;
 use crate::writer::backlog::laps::Lap;
 use crate::writer::backlog::{STEP_ROWS, STEP_SIZE};
+use crate::writer::role::Appended;
 use crate::{Error, Result};
 
 /// The job continues without its usual pause after a step that has removed this many rows.

@@ -32,10 +32,10 @@ use crate::keys::layout::{
 };
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
-use crate::roles::Appended;
 use crate::writer::Writer;
 use crate::writer::backlog::sweep::expiring_keyspaces;
 use crate::writer::backlog::{STEP_ROWS, STEP_SIZE};
+use crate::writer::role::Appended;
 use crate::{Error, Result};
 
 /// How often the job looks for expired keys.
@@ -60,7 +60,7 @@ pub(crate) fn start(writer: &Arc<Writer>, is_resting: Arc<AtomicBool>) -> Result
     let job = Job::new(JobClass::Commit, slice)?;
     let view = writer.engine().view();
     let has_work = !expiring_keyspaces(&view).is_empty() || !abandoned::list(&view).is_empty();
-    if has_work || writer.log().is_replicated() {
+    if has_work || writer.role().is_replicated() {
         job.wake();
     }
     Ok(job)
@@ -74,14 +74,14 @@ fn run(writer: &Writer, is_resting: &AtomicBool) -> Next {
     let was_written = writer.sweep().next_due(applied).is_none();
 
     let mut has_failed = abandoned::discard(writer).is_err();
-    let next = if writer.log().knows_time() {
+    let next = if writer.role().knows_time() {
         has_failed |= follow_clock(writer).is_err();
         step(writer, confirmed_ms(writer)).0
     } else {
         Next::After(INTERVAL)
     };
     if orphans::step(writer) {
-        return if writer.log().is_replicated() { Next::After(PAUSE) } else { Next::Now };
+        return if writer.role().is_replicated() { Next::After(PAUSE) } else { Next::Now };
     }
 
     // A commit may find the flag clear just before it is set here. One more run follows at the
@@ -95,7 +95,7 @@ fn run(writer: &Writer, is_resting: &AtomicBool) -> Next {
 /// Returns for how long only a commit can give the job work. A replica's commits come from other
 /// nodes too, and do not wake the job.
 fn time_without_work(writer: &Writer) -> Option<Duration> {
-    if !writer.log().is_local() || writer.orphans().waiting() > 0 {
+    if !writer.role().is_local() || writer.orphans().waiting() > 0 {
         return None;
     }
     let applied = writer.engine().applied();
@@ -107,7 +107,7 @@ fn time_without_work(writer: &Writer) -> Option<Duration> {
 
 /// Returns the time by which keys may be deleted.
 pub(crate) fn confirmed_ms(writer: &Writer) -> u64 {
-    let unconfirmed_ms = writer.log().unconfirmed_ms();
+    let unconfirmed_ms = writer.role().unconfirmed_ms();
     writer.clock_ms().saturating_sub(unconfirmed_ms)
 }
 
@@ -115,12 +115,12 @@ pub(crate) fn confirmed_ms(writer: &Writer) -> u64 {
 /// expired, deletes the keys up to that deadline, so that the store can follow the clock.
 pub(crate) fn follow_clock(writer: &Writer) -> Result<()> {
     let seen_ms = writer.seen_expired_ms();
-    if seen_ms <= writer.clock_ms() || writer.log().check_writable().is_err() {
+    if seen_ms <= writer.clock_ms() || writer.role().check_writable().is_err() {
         return Ok(());
     }
 
     // Nodes that have joined since may have put keys by the corrected time.
-    if writer.log().is_only_writer() {
+    if writer.role().is_only_writer() {
         writer.catch_up()?;
         for (keyspace, layout) in expiring_keyspaces(&writer.engine().view()) {
             delete_expired(writer, keyspace, &layout, seen_ms)?;
@@ -133,7 +133,7 @@ pub(crate) fn follow_clock(writer: &Writer) -> Result<()> {
 
 /// Deletes some keys that are due in each keyspace. Returns when to continue, and the first error.
 pub(crate) fn step(writer: &Writer, now_ms: u64) -> (Next, Result<()>) {
-    if !writer.log().is_leader() {
+    if !writer.role().is_leader() {
         return (Next::After(INTERVAL), Ok(()));
     }
     let keyspaces = writer.sweep().step(&writer.engine().view(), now_ms);
@@ -277,11 +277,7 @@ pub(super) fn append(
     // An unconditional deletion could remove a key that was put again after the snapshot.
     assert!(!set.ranges().is_empty(), "a background deletion is validated against its reads");
     let reads = Reads {
-        #[cfg(feature = "replicated")]
-        proof: match writer.log().replica() {
-            Some(_) => crate::roles::replica::proof::prove(&set, snapshot)?,
-            None => Vec::new(),
-        },
+        proof: writer.role().prove(&set, snapshot, Deadline::NEVER)?,
         set,
         snapshot: snapshot.clone(),
         sequence,

@@ -67,7 +67,7 @@ impl Examiner {
         let faults = faults_of(writer);
         let mut problems = Vec::new();
         if let Some(corruption) = &faults.corruption {
-            let remedy = if writer.log().is_replicated() {
+            let remedy = if writer.role().is_replicated() {
                 "Check the disk. The replica repairs itself if another node has the data."
             } else {
                 "Check the disk, and run `store-admin verify`. Restore a backup, or copy the \
@@ -76,7 +76,7 @@ impl Examiner {
             problems.push(Problem::critical(ProblemKind::Corruption, corruption, remedy));
         }
 
-        if writer.log().check_writable().is_ok() {
+        if writer.role().check_writable().is_ok() {
             problems.extend(of_writes(writer.engine(), &faults));
             problems.extend(self.of_space(&faults));
             problems.extend(self.of_syncs(writer.engine(), &faults));
@@ -84,7 +84,7 @@ impl Examiner {
             problems.extend(self.of_clock(writer));
         }
         #[cfg(feature = "replicated")]
-        if let Some(replica) = writer.log().replica() {
+        if let Some(replica) = writer.role().replica() {
             problems.extend(self.cluster.examine(replica));
         }
         problems
@@ -126,14 +126,14 @@ impl Examiner {
         let store_ms = writer.now_ms();
         let wall_ms = writer.wall_ms();
         let ahead_ms = store_ms.saturating_sub(wall_ms);
-        if ahead_ms >= CLOCK_ERROR_MAX_MS && writer.log().knows_time() {
+        if ahead_ms >= CLOCK_ERROR_MAX_MS && writer.role().knows_time() {
             let description = format!("the store's time is {ahead_ms} ms ahead of the clock");
             let remedy = "Correct the clock. If it is right now, call `reset_time`.";
             return Some(Problem::warning(ProblemKind::ClockWrong, description, remedy));
         }
 
         // The nodes of a cluster compare their clocks with each other instead.
-        let trends = self.trends.as_mut().filter(|_| writer.log().is_local())?;
+        let trends = self.trends.as_mut().filter(|_| writer.role().is_local())?;
         let step_ms = trends.step_back_ms(|| writer.wall_ms(), Instant::now)?;
         let description = format!("the clock was set back by {step_ms} ms");
         let remedy = "Check the clock, because keys expire by it.";
@@ -143,7 +143,7 @@ impl Examiner {
 
 fn faults_of(writer: &Writer) -> Faults {
     #[cfg(feature = "replicated")]
-    if let Some(host) = writer.log().replica().and_then(|replica| replica.host().real()) {
+    if let Some(host) = writer.role().replica().and_then(|replica| replica.host().real()) {
         return host.group().faults();
     }
 

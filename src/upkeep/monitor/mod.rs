@@ -80,7 +80,7 @@ impl Monitor {
         options: &Options,
     ) -> Result<Self> {
         // A replica has logged its recovery already.
-        if writer.log().is_local() {
+        if writer.role().is_local() {
             let span = tracing::error_span!("store", dir = %dir.display());
             span.in_scope(|| log_recovery(writer.engine()));
         }
@@ -102,7 +102,7 @@ impl Monitor {
         let mut seen = Seen::default();
         let job = has_job.then(|| Job::new(JobClass::Commit, move || own.tick(&mut seen)));
         let monitor = Self { shared, job: job.transpose()?.map(Arc::new), forks: fork::count() };
-        if writer.log().is_replicated() {
+        if writer.role().is_replicated() {
             monitor.wake();
         }
         Ok(monitor)
@@ -224,7 +224,7 @@ impl Shared {
         let applied = engine.applied();
         let is_active = std::mem::replace(&mut seen.applied, applied) != applied
             || engine.log().last().0 > engine.durable().0
-            || writer.log().is_replicated();
+            || writer.role().is_replicated();
         #[cfg(feature = "backup")]
         let is_active = is_active | self.backups.get().is_some_and(|all| all.review(&writer));
 

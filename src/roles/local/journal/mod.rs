@@ -656,7 +656,7 @@ mod tests {
     use strandline_disk::simulated::Fault;
 
     use super::*;
-    use crate::store::recover_local;
+    use crate::roles::local::recover as recover_store;
     use crate::{Db, Durability};
 
     const CACHE: PageCache = PageCache(5);
@@ -784,7 +784,7 @@ mod tests {
         let disk = SimulatedDisk::new(1);
         let mut options = Db::options();
         options.engine.background = false;
-        let recover = || recover_local(disk.mount(), "/db".as_ref(), &options, |_| CACHE).unwrap();
+        let recover = || recover_store(disk.mount(), "/db".as_ref(), &options, |_| CACHE).unwrap();
         let (engine, journal) = recover();
 
         for value in 0..2 * PAIRS {
@@ -925,7 +925,7 @@ mod tests {
         let db = open(&disk);
         db.put("before", "").unwrap();
         let writer = db.store().writer().unwrap().into_owned();
-        let crate::roles::Log::Local(journal) = writer.log() else { unreachable!() };
+        let journal = writer.role().local().unwrap().journal();
 
         journal.erase(writer.engine()).unwrap();
         assert!(paths(&*disk, "/db".as_ref()).unwrap().is_empty());
@@ -944,7 +944,7 @@ mod tests {
             // The kernel may make the files durable at any time.
             disk.sync_dir("/db".as_ref()).unwrap();
             let writer = db.store().writer().unwrap().into_owned();
-            let crate::roles::Log::Local(journal) = writer.log() else { unreachable!() };
+            let journal = writer.role().local().unwrap().journal();
 
             journal.erase(writer.engine()).unwrap();
             disk.power_cut();
@@ -960,7 +960,7 @@ mod tests {
             let db = open(&disk);
             db.put("before", "").and_then(|()| db.sync()).unwrap();
             let writer = db.store().writer().unwrap().into_owned();
-            let crate::roles::Log::Local(journal) = writer.log() else { unreachable!() };
+            let journal = writer.role().local().unwrap().journal();
 
             disk.fail_at(disk.operations() + 1 + seed % 2, Fault::Eio);
             journal.erase(writer.engine()).unwrap_err();

@@ -9,7 +9,6 @@ use super::*;
 use crate::Options;
 use crate::commit::history::WriteSet;
 use crate::commit::key_locks::Claim;
-use crate::roles::Log as StoreLog;
 use crate::roles::replica::ReplicatedLog;
 use crate::roles::replica::format::Reply;
 use crate::roles::replica::sessions::client::BACKLOG_LEN_MAX;
@@ -64,7 +63,7 @@ fn open_queue(group: &Group, process: &Process) -> Arc<Queue> {
     let mut options = Options::default();
     options.engine.background = false;
     let disk: Arc<dyn strandline_disk::Disk> = SimulatedDisk::new(1);
-    let writer = Writer::new(group.log.db.clone(), StoreLog::Replicated(log), &disk, &options);
+    let writer = Writer::new(group.log.db.clone(), Arc::new(log), &disk, &options);
     Arc::new(Queue::new(Arc::new(writer.unwrap())))
 }
 

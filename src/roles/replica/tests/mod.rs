@@ -380,14 +380,15 @@ fn the_canaries_of_commands_are_caught() {
 fn a_guessed_time_neither_deletes_a_key_early_nor_shortens_its_life() {
     use crate::upkeep::cleaning::purge::confirmed_ms;
     use crate::writer::Writer;
+    use crate::writer::role::Role;
 
     let group = Group::open(&SimulatedDisk::new(1));
     let process = group.start_process(1);
     let log = super::ReplicatedLog::new(Arc::clone(&process.0), Arc::clone(&group.log.handler));
     let disk: Arc<dyn strandline_disk::Disk> = SimulatedDisk::new(1);
-    let replicated = crate::roles::Log::Replicated(log);
+    let replicated = Arc::new(log);
     let writer = Writer::new(group.log.db.clone(), replicated, &disk, &Default::default()).unwrap();
-    let log = writer.log().replica().unwrap();
+    let log = writer.role().replica().unwrap();
     let extend = |seconds| log.time_to_live(Duration::from_secs(seconds)).map(|ttl| ttl.as_secs());
     assert_eq!((confirmed_ms(&writer), extend(5).unwrap()), (HOUR_MS, 5));
 

@@ -1,11 +1,18 @@
 //! Tests that each write of a write group gets the outcome that it would get alone.
 
+use std::time::Duration;
+
 use strandline_disk::SimulatedDisk;
 use strandline_disk::simulated::Fault;
+use strandline_engine::KeyspaceId;
 
 use super::*;
+use crate::commit::Action;
+use crate::commit::history::ReadSet;
+use crate::commit::key_locks::Claim;
 use crate::keys::range::Bounds;
 use crate::testing::TestDisk;
+use crate::writer::key_lock::Reach;
 use crate::{Db, Keyspace};
 
 type Commit<'a> = Box<dyn FnOnce() -> Result<Position> + Send + 'a>;
@@ -35,7 +42,9 @@ fn keys(db: &Db) -> Vec<String> {
 fn take_permits(writer: &Writer, durability: Durability, left: usize) -> impl Sized {
     let limits = if durability == Durability::Disk { SYNCED_LIMITS } else { UNSYNCED_LIMITS };
     (left..limits.permits)
-        .map(|_| writer.groups(durability).join(WriteSet::of_ops([])))
+        .map(|_| {
+            writer.role().local().unwrap().groups.groups(durability).join(WriteSet::of_ops([]))
+        })
         .collect::<Vec<_>>()
 }
 
@@ -47,7 +56,7 @@ fn in_one_group<const N: usize>(
     meanwhile: impl FnOnce(),
 ) -> [Result<Position>; N] {
     let writer = db.store().writer().unwrap();
-    let groups = writer.groups(db.store().durability());
+    let groups = writer.role().local().unwrap().groups.groups(db.store().durability());
     std::thread::scope(|scope| {
         let permits = take_permits(&writer, db.store().durability(), 0);
         let threads = commits.map(|commit| {
@@ -192,13 +201,21 @@ fn the_members_of_a_leader_that_panics_learn_that_their_outcome_is_unknown() {
     // The leader panics on this write, because it is not a batch.
     let fatal = Box::new(|| {
         let write = Arc::new(Write::durable(Action::CreateKeyspace("name".into())));
-        drop(writer.groups(Durability::Disk).join(WriteSet::of(&write)));
+        drop(
+            writer
+                .role()
+                .local()
+                .unwrap()
+                .groups
+                .groups(Durability::Disk)
+                .join(WriteSet::of(&write)),
+        );
         Ok(Position(0))
     });
     let outcomes = in_one_group(&db, [put(&db, &db, "a"), put(&db, &db, "b"), fatal], || ());
     assert!(matches!(outcomes, [Err(Error::Forked), Err(Error::Unknown), _]), "{outcomes:?}");
 
-    assert_eq!(writer.groups(Durability::Disk).len(), 0);
+    assert_eq!(writer.role().local().unwrap().groups.groups(Durability::Disk).len(), 0);
     db.put("later", "").unwrap();
 }
 

@@ -5,13 +5,13 @@
 
 use std::sync::{Arc, Mutex};
 
-use strandline_engine::{Engine, Index};
+use strandline_engine::Index;
 
 use crate::commit::command::{Command, Context, Effect, MachineSlot, PendingWrites};
-use crate::commit::history::History;
 use crate::commit::{Write, lock};
 use crate::keys::overlay::Layered;
-use crate::roles::LOCAL_TERM;
+use crate::writer::Writer;
+use crate::writer::role::LOCAL_TERM;
 use crate::{Error, Result};
 
 /// A command reads the pending writes from a copy. Once that copy has this many bytes, the command
@@ -27,17 +27,14 @@ pub(super) struct LocalCommands {
 impl LocalCommands {
     /// Returns the state after all writes in the log, including the pending ones, and the index of
     /// the last write.
-    pub(super) fn state_after_all_writes(
-        &self,
-        engine: &Engine,
-        history: &Mutex<History>,
-    ) -> Result<(Layered, u64)> {
+    pub(super) fn state_after_all_writes(&self, writer: &Writer) -> Result<(Layered, u64)> {
+        let engine = writer.engine();
         let mut pending = lock(&self.pending);
         let mut view = engine.view();
         let visible = view.index().0;
         pending.forget_through(visible);
 
-        let history = lock(history);
+        let history = writer.history();
         let last = history.last().max(visible);
         let missing = history.pending(visible.max(pending.last()));
         drop(history);

@@ -1,0 +1,185 @@
+//! Opens a store. This is the only place that chooses its role and its runtime.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use strandline_disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
+use strandline_engine::Engine;
+
+use crate::roles::local::journal::PageCache;
+use crate::roles::local::{self, Local};
+use crate::roles::reader;
+use crate::state::directory::check_exists;
+use crate::store::Store;
+#[cfg(feature = "backup")]
+use crate::upkeep::backups::Backups;
+use crate::writer::Writer;
+use crate::writer::role::Role;
+use crate::{Db, Error, Options, Result};
+
+impl Db {
+    /// Opens the store in the directory `path` with the default options. It creates the store if
+    /// necessary, and recovers it after a crash.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Locked`], [`Error::Corruption`], [`Error::InvalidArgument`] for an empty path, or
+    /// an error of the disk. [`Error::Incompatible`] if the directory holds another kind of store,
+    /// another database such as RocksDB, backups, or the remnants of a store whose files are gone.
+    pub fn open(path: impl AsRef<Path>) -> Result<Db> {
+        Options::default().open(path)
+    }
+
+    /// Creates an empty store that exists only in memory, for tests. It has all features of a local
+    /// store, and its data is gone once it is closed.
+    ///
+    /// ```
+    /// let db = strandline::Db::temporary()?;
+    /// db.put("key", "value")?;
+    /// # Ok::<(), strandline::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Storage`] if the system refuses a thread.
+    pub fn temporary() -> Result<Db> {
+        // A checkpoint first tries to link the tables on the real disk, where this path is invalid.
+        let path = Path::new("/dev/null/strandline");
+        Db::open_on(SimulatedDisk::new(1), path, &Options::default(), |_| PageCache::UNKNOWN)
+    }
+
+    /// Opens a local store for writing. `page_cache` is called once the directory exists. Its
+    /// result lets recovery tell a killed process from a power cut (see `store::journal`).
+    pub(crate) fn open_on(
+        disk: Arc<dyn Disk>,
+        path: &Path,
+        options: &Options,
+        page_cache: impl FnOnce(&Path) -> PageCache,
+    ) -> Result<Db> {
+        let (engine, journal) = local::recover(Arc::clone(&disk), path, options, page_cache)?;
+        Db::open_as(Local::new(journal), engine, disk, path, options)
+    }
+
+    pub(crate) fn open_reader(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Db> {
+        let writer = reader::open(&disk, path, options)?;
+        Ok(Db::of(Arc::new(Store::new(writer, disk, path, options)?)))
+    }
+
+    /// Opens a store on an engine that has been recovered for `role`.
+    pub(crate) fn open_as(
+        role: Arc<dyn Role>,
+        engine: Engine,
+        disk: Arc<dyn Disk>,
+        path: &Path,
+        options: &Options,
+    ) -> Result<Db> {
+        let writer = Writer::new(engine, role, &disk, options)?.in_dir(&disk, path, options);
+        Ok(Db::of(Arc::new(Store::new(writer, disk, path, options)?)))
+    }
+}
+
+impl Options {
+    /// Opens the store in the directory `path`, creating it if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Db::open`], [`Error::NotFound`], and [`Error::InvalidArgument`] if an option is out of range.
+    pub fn open(&self, path: impl AsRef<Path>) -> Result<Db> {
+        if let Some(disk) = crate::test_scope::disk_for(path.as_ref()) {
+            return (disk.open)(path.as_ref(), self);
+        }
+
+        self.validate()?;
+        let disk = RealDisk::open(path.as_ref(), Some(SyncMethod::PortableFsync))?;
+        self.check_directory(&disk, path.as_ref())?;
+
+        #[cfg(feature = "replicated")]
+        if let Some(node) = &self.node {
+            return crate::api::replicated::Node::open_store(path.as_ref(), node.clone(), self);
+        }
+
+        let mut options = self.with_new_log_id();
+        options.engine.wal.defer_preallocation = true;
+        if self.is_read_only {
+            return Db::open_reader(Arc::new(disk), path.as_ref(), &options);
+        }
+
+        let disk = RealDisk::open(path.as_ref(), self.engine.sync_method)?;
+        let disk = strandline_engine::with_reserve(Arc::new(disk), path.as_ref());
+        let db = Db::open_on(disk, path.as_ref(), &options, PageCache::of)?;
+
+        #[cfg(feature = "backup")]
+        if let Some(plan) = self.backups.clone() {
+            let store = db.store();
+            let backups = Backups::start(plan, &*store.writer()?, store.location())?;
+            store.monitor().keep_backups(backups);
+        }
+        Ok(db)
+    }
+
+    /// Fails unless `path` has a store, or these options may create one there.
+    pub(crate) fn check_directory(&self, disk: &dyn Disk, path: &Path) -> Result<()> {
+        #[cfg(feature = "replicated")]
+        let is_of_node = self.node.is_some() || self.stale_replica.is_some();
+        #[cfg(not(feature = "replicated"))]
+        let is_of_node = false;
+
+        if is_of_node {
+            strandline_engine::check_node_directory(disk, path)?;
+        } else {
+            strandline_engine::check_store_directory(disk, path)?;
+        }
+        if !self.creates || self.is_read_only {
+            check_exists(disk, path)?;
+        }
+        Ok(())
+    }
+
+    /// Returns a copy with a new random ID for the WAL. One `Options` can create many stores, and a
+    /// read-only store uses that ID to notice that its directory now holds another one.
+    pub(crate) fn with_new_log_id(&self) -> Self {
+        let new_log_id = strandline_wal::Options::default().new_log_id;
+        self.clone().with_engine(|engine| engine.wal.new_log_id = new_log_id)
+    }
+
+    /// Checks the options of a store whose node is given separately.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn validate_for_replica(&self) -> Result<()> {
+        let reason = if self.is_read_only {
+            "a replica cannot be opened read-only; use `Options::stale_replica` instead"
+        } else if !self.creates {
+            "a node creates its directory when it is opened, so its stores cannot forbid that"
+        } else if self.node.is_some() {
+            "the options of a node's store must not name a node of their own"
+        } else {
+            return self.validate();
+        };
+        Err(Error::InvalidArgument(reason.into()))
+    }
+
+    /// Checks the options of a store whose disk and time are simulated.
+    pub(crate) fn validate_for_test(&self) -> Result<()> {
+        #[cfg(feature = "backup")]
+        if self.backups.is_some() {
+            let reason = "a simulated store runs no schedule; leave out `Options::backups`";
+            return Err(Error::InvalidArgument(reason.into()));
+        }
+        self.validate()
+    }
+
+    pub(crate) fn validate(&self) -> Result<()> {
+        if self.sync_interval < Duration::from_millis(1) {
+            return Err(Error::InvalidArgument("sync_interval must be at least 1 ms".into()));
+        }
+        #[cfg(feature = "backup")]
+        if let Some(plan) = &self.backups {
+            if self.is_read_only {
+                return Err(Error::InvalidArgument("a read-only store takes no backups".into()));
+            }
+            plan.validate()?;
+        }
+        self.keyspaces.validate()?;
+        Ok(self.engine.engine.validate()?)
+    }
+}
