@@ -14,6 +14,9 @@ pub const STORE_ADMIN: &str = "store-admin";
 
 static ADMIN_PROGRAM: OnceLock<&str> = OnceLock::new();
 
+/// The operation of an [`Error::Io`] for a thread that the system has refused.
+pub(crate) const THREAD_START: &str = "thread start";
+
 /// Makes all advice name `program` instead of [`STORE_ADMIN`]. A program that has the same
 /// subcommands calls this once, at its start, because its user may have no other.
 pub fn set_admin_program(program: &'static str) {
@@ -313,6 +316,7 @@ impl Error {
     }
 
     fn io_advice(&self) -> String {
+        let Error::Io { operation, source, .. } = self else { return String::new() };
         if let Some(feature) = self.missing_sync() {
             format!(
                 "; this file system does not support {feature}, as is common for SMB shares, so a \
@@ -323,8 +327,15 @@ impl Error {
         } else if self.is_out_of_descriptors() {
             "; raise the limit on open files (`ulimit -n`, or `LimitNOFILE=` of a systemd service)"
                 .into()
-        } else if matches!(self, Error::Io { source, .. } if platform::is_among(source, platform::HELD))
-        {
+        } else if *operation == THREAD_START {
+            "; raise the limit on threads (`ulimit -u`, `TasksMax=` of a systemd service, or \
+             `pids.max` of a container)"
+                .into()
+        } else if source.kind() == io::ErrorKind::FileTooLarge && source.raw_os_error().is_some() {
+            "; raise the limit on the size of files (`ulimit -f`, or `LimitFSIZE=` of a systemd \
+             service)"
+                .into()
+        } else if platform::is_among(source, platform::HELD) {
             "; close the program that holds the file, or exclude the directory from the virus \
              scanner"
                 .into()

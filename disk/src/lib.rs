@@ -283,6 +283,11 @@ pub trait File: Any + Send + Sync + fmt::Debug {
     fn reserve_zeros(&self, _len: u64) -> Result<bool> {
         Ok(false)
     }
+    /// Makes sure that overwriting the file needs no new space, as far as the file system allows. A
+    /// copy of a store, and on XFS also its original, has lost that property. The contents stay.
+    fn own_blocks(&self) -> Result<()> {
+        Ok(())
+    }
     /// Returns whether a log file may have [reserved](File::reserve_zeros) blocks that were never
     /// written. The answer affects only speed.
     fn has_reserved_blocks(&self) -> bool {

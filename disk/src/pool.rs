@@ -21,6 +21,13 @@
 //!
 //! Worker threads start on demand and exit when they have been idle. One more thread fires the
 //! timers and starts the workers. It runs while any job exists.
+//!
+//! A process can reach its limit on threads at any time. The pool therefore keeps enough threads for
+//! its jobs to make progress, and refuses a new job if it cannot start them:
+//!
+//! - Each dedicated job has a worker, up to `KEPT_MAX`, and all other jobs share one.
+//! - That one can be waiting for a flush. While no worker can be started, the timer thread runs the
+//!   classes that never wait for another job.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -29,10 +36,14 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::{Thread, ThreadId};
 use std::time::{Duration, Instant};
 
+use crate::error::THREAD_START;
 use crate::{Result, io_error};
 
 /// How long a worker without work waits before it exits.
 const LINGER: Duration = Duration::from_secs(2);
+/// The most workers that stay while they are idle. A process with hundreds of idle groups must not
+/// have threads for each.
+const KEPT_MAX: usize = 8;
 /// How often the timer thread checks on jobs that are ready but have no thread.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The stack size of the pool's threads. A job may run the Lua interpreter, which recurses on the
@@ -70,6 +81,10 @@ const CLASSES: [JobClass; 7] = [
     JobClass::Flush,
     JobClass::Compaction,
 ];
+
+/// The classes whose slices never wait for another job.
+const INDEPENDENT: [JobClass; 4] =
+    [JobClass::Tick, JobClass::Log, JobClass::Flush, JobClass::Compaction];
 
 /// Returns the number of cores that the process could use when this was first called.
 pub fn cores() -> usize {
@@ -125,7 +140,7 @@ impl Job {
     ///
     /// # Errors
     ///
-    /// [`Error::Io`](crate::Error::Io) if the pool's first thread cannot be started.
+    /// [`Error::Io`](crate::Error::Io) if the threads that the pool keeps cannot be started.
     pub fn new(class: JobClass, slice: impl FnMut() -> Next + Send + 'static) -> Result<Job> {
         Pool::of_process().add(class, Box::new(slice))
     }
@@ -197,6 +212,10 @@ struct PoolState {
     timers: BTreeSet<(Instant, u64)>,
     /// Parked workers. The last one is woken first, so that surplus ones stay idle and exit.
     idle: Vec<Thread>,
+    /// The number of workers, whether they are idle or not.
+    workers: usize,
+    /// The number of jobs of the class `Dedicated`.
+    dedicated: usize,
     /// Whether a worker has been woken or started and has not looked at the queues yet.
     is_worker_coming: bool,
     has_timer_thread: bool,
@@ -241,9 +260,14 @@ impl PoolState {
         self.queues[entry.class as usize].ready.push_back(id);
     }
 
-    /// Returns the first class that has a job ready and room to run it.
-    fn runnable_class(&self, now: Instant) -> Option<JobClass> {
-        CLASSES.into_iter().find(|class| {
+    /// Returns how many workers must not exit.
+    fn kept_workers(&self) -> usize {
+        if self.jobs.is_empty() { 0 } else { (1 + self.dedicated).min(KEPT_MAX) }
+    }
+
+    /// Returns the first of `classes` that has a job ready and room to run it.
+    fn runnable_class(&self, classes: &[JobClass], now: Instant) -> Option<JobClass> {
+        classes.iter().copied().find(|class| {
             let queue = &self.queues[*class as usize];
             let counts = |slice: &&Running| now < slice.since + class.patience();
             !queue.ready.is_empty() && queue.running.iter().filter(counts).count() < class.width()
@@ -259,7 +283,7 @@ impl PoolState {
 
     /// Wakes an idle worker if a job could run. Returns true if a new worker is needed instead.
     fn wake_worker(&mut self, now: Instant) -> bool {
-        if self.is_worker_coming || self.runnable_class(now).is_none() {
+        if self.is_worker_coming || self.runnable_class(&CLASSES, now).is_none() {
             return false;
         }
 
@@ -288,11 +312,6 @@ impl Pool {
 
     fn add(self: Arc<Self>, class: JobClass, slice: Slice) -> Result<Job> {
         let mut state = self.lock();
-        if !state.has_timer_thread {
-            self.spawn("strandline-timer", Pool::run_timers)?;
-            state.has_timer_thread = true;
-        }
-
         let id = state.next_id;
         state.next_id += 1;
         let is_woken = Arc::new(AtomicBool::new(false));
@@ -300,21 +319,46 @@ impl Pool {
         let entry =
             Entry { class, slice, is_ready: false, timer: None, is_woken: is_woken.clone() };
         state.jobs.insert(id, entry);
+        state.dedicated += usize::from(class == JobClass::Dedicated);
+        let started = self.start_kept_threads(&mut state);
         drop(state);
 
-        Ok(Job { pool: self, id, is_woken })
+        // After a failure, dropping the handle removes the job.
+        let job = Job { pool: self, id, is_woken };
+        started.map(|()| job)
+    }
+
+    fn start_kept_threads(self: &Arc<Self>, state: &mut PoolState) -> Result<()> {
+        if !state.has_timer_thread {
+            self.spawn("strandline-timer", Pool::run_timers)?;
+            state.has_timer_thread = true;
+        }
+        while state.workers < state.kept_workers() {
+            self.spawn("strandline-pool", Pool::run_jobs)?;
+            state.workers += 1;
+            state.is_worker_coming = true;
+        }
+        Ok(())
     }
 
     fn spawn(self: &Arc<Self>, name: &str, run: fn(&Arc<Pool>)) -> Result<()> {
         let pool = Arc::clone(self);
         let builder = std::thread::Builder::new().name(name.into()).stack_size(STACK_LEN);
         let spawned = builder.spawn(move || run(&pool));
-        spawned.map(drop).map_err(|source| io_error("thread start", name.as_ref(), 0, source))
+        spawned.map(drop).map_err(|source| io_error(THREAD_START, name.as_ref(), 0, source))
     }
 
     fn cancel(&self, id: u64) {
         let mut state = self.lock();
+        let kept = state.kept_workers();
         let Some(entry) = state.jobs.remove(&id) else { return };
+
+        state.dedicated -= usize::from(entry.class == JobClass::Dedicated);
+        if state.kept_workers() < kept {
+            for worker in &state.idle {
+                worker.unpark();
+            }
+        }
 
         state.queues[entry.class as usize].ready.retain(|ready| *ready != id);
         if let Some(due) = entry.timer {
@@ -356,6 +400,7 @@ impl Pool {
             }
 
             if state.wake_worker(now) {
+                state.workers += 1;
                 state.is_worker_coming = true;
                 drop(state);
                 let spawned = self.spawn("strandline-pool", Pool::run_jobs);
@@ -363,8 +408,14 @@ impl Pool {
                 if spawned.is_ok() {
                     continue;
                 }
+
                 // The jobs are still ready, so the next check tries again.
+                state.workers -= 1;
                 state.is_worker_coming = false;
+                if let Some(class) = state.runnable_class(&INDEPENDENT, now) {
+                    state = self.run_slice(state, class, std::thread::current().id());
+                    continue;
+                }
             }
 
             state.alarm = state.next_alarm(now);
@@ -381,7 +432,7 @@ impl Pool {
         let mut state = self.lock();
         loop {
             state.is_worker_coming = false;
-            while let Some(class) = state.runnable_class(Instant::now()) {
+            while let Some(class) = state.runnable_class(&CLASSES, Instant::now()) {
                 state = self.run_slice(state, class, this.id());
             }
 
@@ -392,9 +443,18 @@ impl Pool {
             // removes it from that list, which tells a real wake-up from a spurious one.
             let deadline = Instant::now() + LINGER;
             while let Some(place) = state.idle.iter().position(|idle| idle.id() == this.id()) {
-                let Some(left) = deadline.checked_duration_since(Instant::now()) else {
-                    state.idle.remove(place);
-                    return;
+                // A worker that is being started does not count, because that can fail.
+                let is_surplus =
+                    state.workers > state.kept_workers() + usize::from(state.is_worker_coming);
+                let left = match deadline.checked_duration_since(Instant::now()) {
+                    Some(left) => left,
+                    None if is_surplus => {
+                        state.idle.remove(place);
+                        state.workers -= 1;
+                        return;
+                    }
+                    None if state.is_worker_coming => LINGER,
+                    None => DELAY_MAX,
                 };
                 drop(state);
                 std::thread::park_timeout(left);

@@ -191,7 +191,17 @@ impl Reserve {
 
     /// Counts a store's usage until the last reference to `source` is dropped.
     pub fn register(&self, source: &Arc<UsageSource>) {
-        self.lock().stores.push(Arc::downgrade(source));
+        let mut state = self.lock();
+        // The ballast of a copied store has a length, but no blocks. If it cannot get them, it is
+        // emptied, and grows again as far as there is room.
+        if state.stores.is_empty()
+            && let Ok(ballast) = self.disk.open(&self.dir.join(BALLAST_FILE), OpenMode::Write)
+            && ballast.own_blocks().is_err()
+        {
+            let _ = ballast.allocate(0);
+        }
+        state.stores.push(Arc::downgrade(source));
+        drop(state);
         self.measure();
     }
 
@@ -579,6 +589,11 @@ impl Disk for ReservedDisk {
 
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn File>> {
         let inner = self.reserve.retry(0, || self.inner.open(path, mode))?;
+        // Writes to a log are not retried, so they must need no new space. Without that space, the
+        // file can still be read.
+        if mode == OpenMode::Log && inner.own_blocks().is_err_and(|error| error.is_full()) {
+            let _ = self.reserve.retry(inner.len()?, || inner.own_blocks());
+        }
         Ok(match mode {
             OpenMode::Write | OpenMode::Create => {
                 Arc::new(ReservedFile { inner, reserve: Arc::clone(&self.reserve) })
@@ -712,6 +727,10 @@ impl File for ReservedFile {
 
     fn reserve_zeros(&self, len: u64) -> Result<bool> {
         self.reserve.retry(len, || self.inner.reserve_zeros(len))
+    }
+
+    fn own_blocks(&self) -> Result<()> {
+        self.reserve.retry(0, || self.inner.own_blocks())
     }
 
     fn has_reserved_blocks(&self) -> bool {

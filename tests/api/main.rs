@@ -17,6 +17,8 @@ mod feed_positions;
 mod follower;
 mod forming;
 mod full_disk;
+#[cfg(target_os = "linux")]
+mod host;
 mod ingestion;
 mod key_order;
 mod key_shapes;

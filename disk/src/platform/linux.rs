@@ -95,6 +95,28 @@ pub(crate) fn fallocate(file: &File, len: u64) -> io::Result<()> {
     Ok(rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len)?)
 }
 
+/// Gives a file blocks of its own for its whole length. On XFS, `cp` makes the copy share the blocks
+/// of the original, and on any file system it leaves out those that are only reserved.
+pub(crate) fn own_blocks(file: &File) -> io::Result<()> {
+    let metadata = file.metadata()?;
+    let len = metadata.len();
+    if len == 0 {
+        return Ok(());
+    }
+
+    let allocate = |flags| {
+        let flags = flags | FallocateFlags::KEEP_SIZE;
+        rustix::io::retry_on_intr(|| rustix::fs::fallocate(file, flags, 0, len))
+    };
+    // Unsharing fills the holes too.
+    let is_sparse = metadata.blocks() * 512 < len;
+    let allocated = match allocate(FallocateFlags::UNSHARE_RANGE) {
+        Err(Errno::OPNOTSUPP) if is_sparse => allocate(FallocateFlags::empty()),
+        unshared => unshared,
+    };
+    Ok(allocated.or_else(|error| if error == Errno::OPNOTSUPP { Ok(()) } else { Err(error) })?)
+}
+
 /// Returns whether a file has blocks that were never written, whether or not they are reserved.
 pub(crate) fn has_holes(file: &File) -> bool {
     // The end of a file counts as a hole too.

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `unix`, `windows` | files, directories, locks and error numbers; both export the same items |
 //! | `linux`, `portable` | the two *backends* for what only Linux can do, such as direct I/O |
+//! | `process` | copes with closed standard streams and the default actions of signals |
 //! | `fork` | keeps the child of a `fork` away from the stores of its parent |
 //!
 //! 64-bit Linux uses its own backend, and every other system uses the portable one. Tests can
@@ -16,6 +17,7 @@ pub mod fork;
 #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
 mod linux;
 mod portable;
+mod process;
 #[cfg(unix)]
 mod unix;
 #[cfg(windows)]
@@ -31,6 +33,8 @@ use std::time::SystemTime;
 use memmap2::MmapMut;
 use rustix::fd::{AsFd, BorrowedFd};
 
+pub(crate) use self::process::{SizeLimit, open_above_streams};
+pub use self::process::{fill_closed_streams, without_sigpipe};
 #[cfg(unix)]
 pub use self::unix::*;
 #[cfg(windows)]
@@ -123,6 +127,7 @@ forward! {
     fn has_write_back(file: &File) -> bool;
     fn write_back(file: &File, range: Range<u64>) -> io::Result<()>;
     fn fallocate(file: &File, len: u64) -> io::Result<()>;
+    fn own_blocks(file: &File) -> io::Result<()>;
     fn has_holes(file: &File) -> bool;
     fn bypass_page_cache(options: &mut OpenOptions);
     fn direct_alignment(file: &File) -> DirectAlignment;
@@ -147,6 +152,7 @@ pub(crate) enum Notifier {
 
 impl Notifier {
     pub(crate) fn new() -> io::Result<Self> {
+        fill_closed_streams();
         #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
         if !is_portable() {
             return linux::Notifier::new().map(Self::Linux);

@@ -34,6 +34,10 @@ pub(crate) fn fallocate(_: &File, _: u64) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
+pub(crate) fn own_blocks(_: &File) -> io::Result<()> {
+    Ok(())
+}
+
 pub(crate) fn has_holes(_: &File) -> bool {
     false
 }

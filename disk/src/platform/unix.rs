@@ -10,7 +10,7 @@ use rustix::fs::{Access, FlockOperation, StatVfsMountFlags};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
-use super::{Identity, Limits};
+use super::{Identity, Limits, open_above_streams};
 use crate::{Volume, blocking};
 
 pub(super) use std::os::unix::net::UnixStream as Socket;
@@ -82,7 +82,7 @@ pub fn when_released<T>(mut operation: impl FnMut() -> io::Result<T>) -> io::Res
 
 /// Creates a new file that only its owner can access. `options` must ask for reading and writing.
 pub(crate) fn create_with(options: &OpenOptions, path: &Path) -> io::Result<File> {
-    options.clone().create_new(true).mode(FILE_MODE).open(path)
+    open_above_streams(|| options.clone().create_new(true).mode(FILE_MODE).open(path))
 }
 
 /// Creates a new directory that only its owner can access.
@@ -92,17 +92,19 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
 
 /// Opens a file for reads by many threads at once.
 pub(crate) fn open_for_parallel_reads(path: &Path) -> io::Result<File> {
-    File::open(path)
+    open_above_streams(|| File::open(path))
 }
 
 /// Opens a directory so that it can be synced.
 pub fn open_directory(dir: &Path) -> io::Result<File> {
-    File::open(dir)
+    open_above_streams(|| File::open(dir))
 }
 
 /// Opens a lock file, or creates it for its owner alone.
 pub(crate) fn open_lock_file(path: &Path) -> io::Result<File> {
-    File::options().read(true).write(true).create(true).truncate(false).mode(FILE_MODE).open(path)
+    let mut options = File::options();
+    options.read(true).write(true).create(true).truncate(false).mode(FILE_MODE);
+    open_above_streams(|| options.open(path))
 }
 
 /// Takes an exclusive lock without waiting. Returns false if another open file holds it.

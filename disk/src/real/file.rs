@@ -90,6 +90,7 @@ pub(crate) struct RealFile {
     /// The end of what was written or reserved through this descriptor. A write below it takes no
     /// more space.
     end: AtomicU64,
+    size_limit: platform::SizeLimit,
 }
 
 impl Drop for RealFile {
@@ -136,13 +137,13 @@ impl RealFile {
         let opened = if create {
             platform::create_with(&options, path)
         } else {
-            platform::when_released(|| options.open(path))
+            platform::when_released(|| platform::open_above_streams(|| options.open(path)))
         };
         let file = match opened {
             // The kernel remounts a file system read-only after an error. Its files can still be
             // read and verified.
             Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem && !create => {
-                options.write(false).open(path)
+                platform::open_above_streams(|| options.write(false).open(path))
             }
             opened => opened,
         };
@@ -170,6 +171,7 @@ impl RealFile {
             device: None,
             volume: None,
             end: AtomicU64::new(0),
+            size_limit: platform::SizeLimit::default(),
         })
     }
 
@@ -190,6 +192,7 @@ impl RealFile {
             });
         }
         file.check_aligned(write.offset, write.bytes.len())?;
+        file.check_size("write", write.offset, write.bytes.len() as u64)?;
         assert!(file.memory_is_aligned(&write.bytes), "a Buffer starts at an aligned address");
         Ok(file)
     }
@@ -245,6 +248,9 @@ impl RealFile {
     /// Reserves the first `len` bytes. Returns false if the file system cannot do that.
     fn fallocate(&self, len: u64) -> Result<bool> {
         let growth = len.saturating_sub(self.len()?);
+        if growth > 0 {
+            self.check_size("allocate", len, 0)?;
+        }
         loop {
             match platform::fallocate(&self.file, len) {
                 Ok(()) => {
@@ -266,6 +272,12 @@ impl RealFile {
         let reason = format!("{len} bytes at {offset} are not aligned to {alignment} bytes");
         let source = io::Error::new(io::ErrorKind::InvalidInput, reason);
         Err(io_error("write", &self.path, offset, source))
+    }
+
+    /// Fails if the process may not write the `len` bytes at `offset`.
+    fn check_size(&self, operation: &'static str, offset: u64, len: u64) -> Result<()> {
+        let checked = self.size_limit.check(offset.saturating_add(len));
+        checked.map_err(|error| io_error(operation, &self.path, offset, error))
     }
 
     fn memory_is_aligned(&self, bytes: &[u8]) -> bool {
@@ -372,6 +384,7 @@ impl File for RealFile {
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> Result<()> {
         let _operation = self.begin("write");
+        self.check_size("write", offset, bytes.len() as u64)?;
         self.note_growth(offset.saturating_add(bytes.len() as u64), bytes.len() as u64);
         if !self.direct {
             return self.write_aligned(bytes, offset);
@@ -437,6 +450,11 @@ impl File for RealFile {
         // Only Linux has direct files, and its `fallocate` promises zeros. A file system without
         // direct I/O, such as a remote one, is less likely to keep that promise across a crash.
         Ok(self.direct && self.fallocate(len)?)
+    }
+
+    fn own_blocks(&self) -> Result<()> {
+        let _operation = self.begin("allocate");
+        platform::own_blocks(&self.file).map_err(|error| io_error("allocate", &self.path, 0, error))
     }
 
     fn has_reserved_blocks(&self) -> bool {

@@ -65,7 +65,9 @@ pub(crate) fn lock(path: &Path) -> Result<LockFile> {
     // The process ID is only informational, so errors are ignored.
     let holder = std::process::id();
     let text = format!("{holder}\n");
-    let _ = file.set_len(0).and_then(|()| platform::write_at(&file, text.as_bytes(), 0));
+    let allowed = platform::SizeLimit::default().check(text.len() as u64);
+    let _ =
+        file.set_len(0).and(allowed).and_then(|()| platform::write_at(&file, text.as_bytes(), 0));
     // Wait only once the lock is held, so that no live process can be starting more writes.
     #[cfg(unix)]
     orphaned_writes::wait(path)?;
@@ -77,7 +79,7 @@ pub(crate) fn lock(path: &Path) -> Result<LockFile> {
 /// locked.
 fn lock_directory(path: &Path) -> Result<Option<fs::File>> {
     let Some(parent) = path.parent().filter(|_| path.ends_with("LOCK")) else { return Ok(None) };
-    let directory = match fs::File::open(parent) {
+    let directory = match platform::open_above_streams(|| fs::File::open(parent)) {
         Ok(directory) => directory,
         Err(error) if is_exhaustion(&error) => return Err(io_error("open", parent, 0, error)),
         Err(_) => return Ok(None),

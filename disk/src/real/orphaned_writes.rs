@@ -86,7 +86,8 @@ pub(crate) fn wait(lock: &Path) -> Result<()> {
             continue;
         }
         // Some network file systems only lock files that are open for writing.
-        let file = match fs::OpenOptions::new().read(true).write(true).open(&path) {
+        let open = || fs::OpenOptions::new().read(true).write(true).open(&path);
+        let file = match crate::platform::open_above_streams(open) {
             Ok(file) => file,
             // A later attempt could open this file, so it must not go unchecked.
             Err(error) if is_exhaustion(&error) => return Err(failed(&path, error)),

@@ -35,7 +35,10 @@ pub(super) fn read(
 ) -> Option<Vec<Option<Vec<u8>>>> {
     let process = std::process::id();
     let kept = idle().pop().filter(|(owner, _)| *owner == process);
-    let mut ring = kept.map(|(_, ring)| ring).or_else(|| IoUring::new(DEPTH.into()).ok())?;
+    let mut ring = kept.map(|(_, ring)| ring).or_else(|| {
+        crate::platform::fill_closed_streams();
+        IoUring::new(DEPTH.into()).ok()
+    })?;
 
     let mut results = Vec::with_capacity(reads.len());
     for (files, reads) in files.chunks(DEPTH.into()).zip(reads.chunks(DEPTH.into())) {

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use socket2::{Domain, SockRef, Socket, Type};
 use strandline_disk::give_back_descriptors_after;
+use strandline_disk::platform::fill_closed_streams;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
 
 use super::dial;
@@ -38,6 +39,7 @@ fn parse(address: &str) -> io::Result<SocketAddr> {
 
 /// Returns another handle for a socket, which child processes do not inherit.
 fn duplicate(socket: SockRef<'_>) -> io::Result<Socket> {
+    fill_closed_streams();
     let duplicate = socket.try_clone()?;
     // Windows ignores the flag for this when it duplicates a socket. A child would then keep the
     // port after the node has closed.
@@ -54,6 +56,7 @@ fn bind_when_free(address: &str) -> io::Result<std::net::TcpListener> {
     const RETRIES_MAX: u32 = 200;
     const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
+    fill_closed_streams();
     for _ in 0..RETRIES_MAX {
         match std::net::TcpListener::bind(address) {
             Err(error) if error.kind() == ErrorKind::AddrInUse => super::thread::sleep(RETRY_PAUSE),
@@ -82,6 +85,7 @@ impl Port {
             return Ok(Port(Simulated(simulation.listen(address)?)));
         }
 
+        fill_closed_streams();
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
         // On Windows, this option would let a second process take the port.
         socket.set_reuse_address(cfg!(unix))?;
@@ -145,8 +149,11 @@ impl TcpListener {
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         match &self.0 {
             Real(listener) => {
-                let (stream, remote) =
-                    listener.accept().await.inspect_err(give_back_descriptors_after)?;
+                let accepting = poll_fn(|context| {
+                    fill_closed_streams();
+                    listener.poll_accept(context)
+                });
+                let (stream, remote) = accepting.await.inspect_err(give_back_descriptors_after)?;
                 Ok((TcpStream(Real(stream)), remote))
             }
             Simulated(listener) => {
@@ -197,7 +204,10 @@ impl TcpStream {
     pub async fn connect(address: &str, within: Duration) -> io::Result<TcpStream> {
         let connect = |address: SocketAddr| async move {
             Ok(TcpStream(match installed() {
-                None => Real(tokio::net::TcpStream::connect(address).await?),
+                None => {
+                    fill_closed_streams();
+                    Real(tokio::net::TcpStream::connect(address).await?)
+                }
                 Some(simulation) => Simulated(simulation.connect(address).await?),
             }))
         };
@@ -317,6 +327,31 @@ impl AsyncRead for TcpStream {
     }
 }
 
+/// Tokio would call `writev`, which raises `SIGPIPE` if the peer has gone. That ends a program that
+/// does not ignore the signal. The sockets of Apple's systems have an option against it instead.
+fn poll_send_vectored(
+    stream: &tokio::net::TcpStream,
+    context: &mut Context<'_>,
+    slices: &[IoSlice<'_>],
+) -> Poll<io::Result<usize>> {
+    #[cfg(all(unix, not(target_vendor = "apple")))]
+    const FLAGS: i32 = rustix::net::SendFlags::NOSIGNAL.bits().cast_signed();
+    #[cfg(not(all(unix, not(target_vendor = "apple"))))]
+    const FLAGS: i32 = 0;
+    /// The most buffers that one call accepts.
+    const IOV_MAX: usize = 1024;
+
+    let slices = &slices[..slices.len().min(IOV_MAX)];
+    let send = || SockRef::from(stream).send_vectored_with_flags(slices, FLAGS);
+    loop {
+        ready!(stream.poll_write_ready(context))?;
+        match stream.try_io(Interest::WRITABLE, send) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            sent => return Poll::Ready(sent),
+        }
+    }
+}
+
 impl AsyncWrite for TcpStream {
     #[inline]
     fn poll_write(
@@ -336,7 +371,7 @@ impl AsyncWrite for TcpStream {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         match &mut self.0 {
-            Real(stream) => Pin::new(stream).poll_write_vectored(context, slices),
+            Real(stream) => poll_send_vectored(stream, context, slices),
             Simulated(stream) => {
                 let first = slices.iter().find(|slice| !slice.is_empty());
                 stream.poll_write(context, first.map_or(&[], |slice| slice))
@@ -373,6 +408,7 @@ impl UdpSocket {
             return Ok(UdpSocket(Simulated(simulation.bind(address)?)));
         }
 
+        fill_closed_streams();
         let socket = std::net::UdpSocket::bind(address)?;
         socket.set_nonblocking(true)?;
         Ok(UdpSocket(Real(socket)))

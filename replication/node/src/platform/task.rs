@@ -6,6 +6,7 @@
 use std::io;
 use std::ops::{Deref, DerefMut};
 use std::pin::pin;
+use std::time::Duration;
 
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
@@ -32,10 +33,32 @@ impl Drop for SimulatedRuntime {
     }
 }
 
+fn real_builder(name: &str) -> Builder {
+    strandline_disk::platform::fill_closed_streams();
+    let mut builder = Builder::new_current_thread();
+    builder.enable_all().thread_name(format!("{name}-blocking"));
+    builder
+}
+
 impl Runtime {
-    /// Creates a runtime for the thread called `name`. It fails if descriptors have run out.
+    /// Creates a runtime for the thread called `name`. It fails if descriptors or threads have run
+    /// out.
+    ///
+    /// Tokio and the timer of `Delay` panic if they need their first thread
+    /// and the process is at its limit. Those threads are therefore started here, and never end.
     pub fn new(name: &str) -> io::Result<Runtime> {
-        Runtime::with_hook(name, || {})
+        if installed().is_some() {
+            return Runtime::with_hook(name, || {});
+        }
+
+        // This fails with an error where they would panic.
+        let trials = [thread::spawn(name, || {})?, thread::spawn(name, || {})?];
+        let _ = trials.map(thread::JoinHandle::join);
+
+        let runtime = real_builder(name).thread_keep_alive(Duration::MAX).build()?;
+        runtime.spawn_blocking(|| {});
+        drop(super::clock::Delay::new(Duration::ZERO));
+        Ok(Runtime(Kind::Real(runtime)))
     }
 
     /// Creates a runtime that calls `before_sleep` whenever it has run out of work.
@@ -48,9 +71,7 @@ impl Runtime {
             return Ok(Runtime(Kind::Simulated(SimulatedRuntime { before_sleep })));
         }
 
-        let mut builder = Builder::new_current_thread();
-        builder.enable_all().thread_name(format!("{name}-blocking")).on_thread_park(before_sleep);
-        Ok(Runtime(Kind::Real(builder.build()?)))
+        Ok(Runtime(Kind::Real(real_builder(name).on_thread_park(before_sleep).build()?)))
     }
 
     /// Runs `future` and the spawned tasks on this thread, until `future` ends.

@@ -51,7 +51,7 @@ fn open_many_logs(disk: &RealDisk, dir: &Path) {
             stats.groups > 3 && stats.syncs == stats.groups
         });
     }
-    wait_until("only the timer thread is left", || threads() == 1);
+    wait_until("only the timer thread and one worker are left", || threads() == 2);
     // Close and reopen each log while the later ones are still open.
     for (log, wal) in (0..count).zip(logs) {
         wal.close().unwrap();

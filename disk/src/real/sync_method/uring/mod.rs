@@ -340,6 +340,7 @@ impl Drop for UringQueue {
 /// Creates a ring, falling back to the default flags on older kernels.
 fn set_up() -> io::Result<IoUring> {
     let entries = u32::try_from(DEPTH_MAX).expect("the depth fits a u32");
+    crate::platform::fill_closed_streams();
     // Flags such as `SINGLE_ISSUER` cannot be used, because any thread may submit.
     let newest = IoUring::builder().setup_no_sqarray().build(entries);
     match newest {
