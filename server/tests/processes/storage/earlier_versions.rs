@@ -1,5 +1,5 @@
-//! Opens the data directories and the backups in `testdata/version-N/`, which a program of cluster
-//! version N wrote.
+//! Opens the data directories and the backups in `testdata/version-N-RELEASE/`, which that release
+//! wrote at cluster version N. The folders from before the first release have only a version.
 //!
 //! The files are never regenerated once their version is released. A test that fails here means
 //! that users could not upgrade. Each file is a compressed archive, because most of a WAL segment is
@@ -28,6 +28,7 @@ const CLUSTER_NODE: &str = "cluster-node.tar.gz";
 const BACKUP: &str = "backup.tar.gz";
 const PAIR: &str = "primary-and-replica.tar.gz";
 const SOLE_MASTER: &str = "sole-master.tar.gz";
+const PROTECTED: &str = "protected.tar.gz";
 const SPREAD_CLUSTER: &str = "spread-cluster.tar.gz";
 const SPREAD_BACKUP: &str = "spread-backup.tar.gz";
 
@@ -76,7 +77,7 @@ pub(super) fn testdata() -> PathBuf {
 
 /// Returns the directory for the archives that this program writes.
 pub(super) fn version_dir() -> PathBuf {
-    testdata().join(format!("version-{}", ClusterVersion::NEWEST.0))
+    testdata().join(format!("version-{}-{}", ClusterVersion::NEWEST.0, env!("CARGO_PKG_VERSION")))
 }
 
 /// Returns the archive with this name of every version that has one, the oldest first.
@@ -111,6 +112,13 @@ fn cluster_flags(port: u16, peer_port: u16) -> String {
 fn sole_master_flags(port: u16, peer_port: u16) -> String {
     format!("--port {port} --cluster-enabled yes --cluster-port {peer_port}")
 }
+
+/// The name of a directory, the flags of its server, and the command that has set its password.
+const PROTECTED_SERVERS: [(&str, Flags, &str); 3] = [
+    ("setting", standalone_flags, "config set requirepass commanded"),
+    ("user", standalone_flags, "acl setuser default resetpass >commanded"),
+    ("sharded", sole_master_flags, "config set requirepass commanded"),
+];
 
 fn await_writable(node: &Node) {
     node.client().await_answer("del nothing", "0");
@@ -197,6 +205,26 @@ fn a_backup_is_restored() {
             succeed(&format!("restore {} {}", backups.display(), dir.0.display()));
         };
         check(restore, standalone_flags);
+    }
+}
+
+/// The servers were started with the password `configured`, which a command then replaced.
+#[test]
+fn the_password_that_a_command_has_set_outlasts_an_upgrade() {
+    for archive in archives(PROTECTED) {
+        let kept = Directory::new();
+        unpack(&archive, &kept.0);
+        for (name, flags, _) in PROTECTED_SERVERS {
+            let node = Node::start_with(|dir, port, peer_port| {
+                copy_directory(&kept.0.join(name), &dir.0);
+                format!("{} --requirepass configured", flags(port, peer_port))
+            });
+            let mut client = node.client();
+            client.await_answer("auth commanded", "OK");
+            client.await_answer("get key", "value");
+            assert_eq!(client.ask("exists expired"), "0");
+            assert_has(node.ask("auth configured"), "WRONGPASS");
+        }
     }
 }
 
@@ -355,6 +383,29 @@ fn write_pair(archive: &Path) {
     pack(&pair.0, archive);
 }
 
+fn write_protected(archive: &Path) {
+    let kept = Directory::new();
+    std::fs::create_dir(&kept.0).unwrap();
+    for (name, flags, command) in PROTECTED_SERVERS {
+        let mut node = Node::start_with(|_, port, _| {
+            format!("{} --requirepass configured", flags(port, KEPT_PEER_PORTS[0]))
+        });
+        let mut client = node.client();
+        client.await_answer("auth configured", "OK");
+        if name == "sharded" {
+            assert_eq!(client.ask("cluster addslotsrange 0 16383"), "OK");
+        }
+        client.await_answer("set key value", "OK");
+        // A read that finds an expired key writes the file `seen-expired`.
+        client.await_answer("set expired value px 1", "OK");
+        client.await_answer("exists expired", "0");
+        assert_eq!(client.ask(command), "OK");
+        node.kill();
+        copy_directory(&node.dir.0, &kept.0.join(name));
+    }
+    pack(&kept.0, archive);
+}
+
 #[test]
 #[ignore = "writes the archives of this version if they are missing"]
 fn write_missing() {
@@ -366,6 +417,10 @@ fn write_missing() {
 
     if !version.join(PAIR).exists() {
         write_pair(&version.join(PAIR));
+    }
+
+    if !version.join(PROTECTED).exists() {
+        write_protected(&version.join(PROTECTED));
     }
 
     let deployments: [(_, Flags); 3] = [

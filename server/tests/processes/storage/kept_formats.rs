@@ -220,10 +220,13 @@ fn kept_formats(path: &Path) -> BTreeSet<String> {
 fn every_format_that_this_program_writes_has_a_kept_sample() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let releases = root.join("tests/testdata/releases");
-    for version in 1..=ClusterVersion::NEWEST.0 {
-        assert!(releases.join(format!("version-{version}.tar.gz")).exists(), "version {version}");
+    for (dir, first) in [(&releases, 1), (&testdata(), 3)] {
+        let names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name());
+        let version = |name: &str| name.split(['-', '.']).nth(1).unwrap().parse().unwrap();
+        let kept: BTreeSet<_> = names.map(|name| version(name.to_str().unwrap())).collect();
+        let needed: BTreeSet<_> = (first..=ClusterVersion::NEWEST.0).collect();
+        assert!(kept.is_superset(&needed), "see docs/format/README.md");
     }
-    assert!(version_dir().join(LIBRARY).exists(), "see docs/format/README.md");
 
     let library = Directory::new();
     write_library(&library.0, own_port());
@@ -239,6 +242,7 @@ fn every_format_that_this_program_writes_has_a_kept_sample() {
     }
 
     let mut kept = &kept_formats(&testdata()) | &kept_formats(&releases);
+    kept.extend(kept_formats(&root.join("tests/testdata/histories")));
     // The archives leave out `BACKUP-HISTORY`, which has a golden file.
     kept.extend(formats_below(&root.join("engine/backup/testdata")));
     assert_eq!(&written - &kept, BTreeSet::new(), "these formats have no sample");
