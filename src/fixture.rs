@@ -2,7 +2,11 @@
 
 use std::net::TcpListener;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use strandline_disk::SimulatedDisk;
+use strandline_disk::runtime::Stepped;
 
 use crate::api::replicated::NodeOptions;
 use crate::{Db, Options};
@@ -15,6 +19,12 @@ pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
         assert!(Instant::now() < deadline, "the condition never held");
         std::thread::sleep(Duration::from_millis(5));
     }
+}
+
+/// Returns options with which a store on `disk` has no threads, and runs no upkeep unless it waits.
+pub(crate) fn stepped(disk: &Arc<SimulatedDisk>) -> Options {
+    let runtime = Stepped::new(Arc::clone(disk), 1).runtime();
+    Options { runtime, ..Db::options() }.with_engine(|engine| engine.background = false)
 }
 
 /// Opens the only node of a cluster, with a small memtable. It has no peers, so it announces a

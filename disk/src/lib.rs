@@ -5,7 +5,7 @@
 //! disk, which injects crashes and I/O errors.
 //!
 //! This crate also has what every layer above it shares: the [`Error`] of a file, the [`pool`] of
-//! background threads, and the [`canary`](mod@canary) switches.
+//! background threads, the [`runtime`] of a store, and the [`canary`](mod@canary) switches.
 //!
 //! # Crash semantics
 //!
@@ -77,6 +77,7 @@ pub mod random;
 mod read;
 pub mod real;
 pub mod reserve;
+pub mod runtime;
 pub mod simulated;
 #[doc(hidden)]
 pub mod sync;

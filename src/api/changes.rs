@@ -24,7 +24,6 @@ use crate::commit::{is_internal, lock};
 use crate::keys::layout::Layout;
 use crate::state::gap;
 use crate::state::gap::Gap;
-use crate::state::waiting::block_on;
 use crate::store::Store;
 use crate::upkeep::cleaning::feeds::Bookmark;
 use crate::{Bytes, Error, KeyType, Keyspace, Result, Value, ValueType};
@@ -536,7 +535,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         &mut self,
         timeout: Duration,
     ) -> Result<Option<Commit<K::Owned, V::Owned>>> {
-        block_on(timeout, self.next_async()).transpose()
+        self.store.runtime().clone().block_on(timeout, self.next_async()).transpose()
     }
 
     /// Waits for the next commit, on any async runtime. Dropping the future loses no commit. A feed
@@ -587,7 +586,11 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             let start = || (after, role.fetch_retained(Index(after.0), Index(first - 1)));
             let entries = match on_fetch {
                 // The requests have their own timeouts.
-                OnFetch::Block => block_on(Duration::MAX, start().1).ok_or(Error::Closed)??,
+                OnFetch::Block => self
+                    .store
+                    .runtime()
+                    .block_on(Duration::MAX, start().1)
+                    .ok_or(Error::Closed)??,
                 OnFetch::Return => {
                     let mut fetch = earlier.unwrap_or_else(start);
                     let polled = fetch.1.as_mut().poll(&mut Context::from_waker(Waker::noop()));

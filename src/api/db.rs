@@ -52,7 +52,8 @@ impl Destination {
 
         // Under a crash test, the copy goes to the simulated disk.
         let of_test = || Some(crate::test_scope::disk_for(path)?.mount());
-        if let Some(disk) = source.simulated_disk().cloned().or_else(of_test) {
+        let own = source.runtime().is_simulated().then(|| Arc::clone(source.location().0));
+        if let Some(disk) = own.or_else(of_test) {
             wal.new_log_id = crate::test_scope::log_id(path);
             return Ok(Self { disk, dir: crate::test_scope::resolve(path), wal });
         }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::state::waiting::block_on;
 use crate::store::Store;
 use crate::{Db, Result};
 
@@ -91,7 +90,7 @@ impl LeadershipFeed {
     ///
     /// The same as [`next_async`](Self::next_async).
     pub fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Leadership>> {
-        block_on(timeout, self.next_async()).transpose()
+        self.store.runtime().clone().block_on(timeout, self.next_async()).transpose()
     }
 }
 

@@ -346,7 +346,7 @@ fn run<M: Machine>(
 
     // A cluster test records the command's reads, to check them when its result is applied.
     #[cfg(feature = "simulation")]
-    if let Some(replica) = store.replica().filter(|_| store.is_in_cluster_test())
+    if let Some(replica) = store.replica().filter(|replica| replica.host().observes_runs())
         && let Ok(proof) = tx.prove_reads()
     {
         let detail = reply.clone().unwrap_or_else(|failure| encode_failure(&failure));

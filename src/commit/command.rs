@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::time::Duration;
 
+use strandline_disk::runtime::Runtime;
 use strandline_engine as engine;
 use strandline_engine::View;
 
@@ -214,8 +215,8 @@ impl MachineSlot {
         } else if let Some(machine) = Arc::into_inner(apply) {
             // `unregister` has stopped waiting. Without a new thread, the machine is leaked.
             let machine = ManuallyDrop::new(machine);
-            let _ =
-                std::thread::Builder::new().spawn(move || drop(ManuallyDrop::into_inner(machine)));
+            let _ = Runtime::current()
+                .spawn("strandline-drop", move || drop(ManuallyDrop::into_inner(machine)));
         } else {
             self.has_run.notify_all();
         }

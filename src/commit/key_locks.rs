@@ -30,9 +30,10 @@ use std::sync::{Mutex, MutexGuard};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
+use strandline_disk::runtime::Runtime;
+
 use super::history::{ReadSet, WriteSet};
 use super::lock;
-use crate::state::waiting;
 
 /// The shortest time limit of a lock. It is far more than a short transaction or a write needs.
 pub(crate) const TIME_LIMIT_MIN: Duration = Duration::from_millis(100);
@@ -75,6 +76,7 @@ pub(crate) struct LockId {
 
 /// The wait queue of a store's key locks.
 pub(crate) struct KeyLocks {
+    runtime: Runtime,
     origin: u64,
     last_ticket: AtomicU64,
     queue: Mutex<Vec<Request>>,
@@ -108,9 +110,10 @@ impl Request {
 
 impl KeyLocks {
     pub(crate) fn new() -> Self {
-        let origin = waiting::random();
+        let runtime = Runtime::current();
         Self {
-            origin,
+            origin: runtime.random(),
+            runtime,
             last_ticket: 0.into(),
             queue: Mutex::default(),
             len: 0.into(),
@@ -142,7 +145,7 @@ impl KeyLocks {
             // that is granted during the sleep does not expire for at least `TIME_LIMIT_MIN`, so
             // its deadline is not missed either.
             let ends = queue.iter().filter_map(|request| request.deadline);
-            let left = ends.map(|end| end.saturating_duration_since(waiting::now()));
+            let left = ends.map(|end| end.saturating_duration_since(self.runtime.now()));
             let pause = left.fold(TIME_LIMIT_MIN, Duration::min);
 
             // A short transaction holds its lock for less time than this thread needs to wake. With
@@ -151,8 +154,9 @@ impl KeyLocks {
                 std::mem::take(&mut may_spin) && queue.len() <= strandline_disk::pool::cores();
             let grants = self.grants.load(Ordering::Relaxed);
             drop(queue);
-            if !(spins && waiting::spin_until(|| self.grants.load(Ordering::Relaxed) != grants)) {
-                waiting::park_timeout(pause);
+            if !(spins && self.runtime.spin_until(|| self.grants.load(Ordering::Relaxed) != grants))
+            {
+                self.runtime.park_timeout(pause);
             }
             queue = self.update(|_| ());
         }
@@ -221,7 +225,7 @@ impl KeyLocks {
     /// Releases the expired locks, changes the queue, and grants the requests that need not wait.
     fn update(&self, change: impl FnOnce(&mut Vec<Request>)) -> MutexGuard<'_, Vec<Request>> {
         let mut queue = lock(&self.queue);
-        let now = waiting::now();
+        let now = self.runtime.now();
         while let Some(expired) =
             queue.iter().find(|request| request.deadline.is_some_and(|end| end <= now))
         {

@@ -8,14 +8,9 @@
 //! agree with expiry, so such a store has a [`TimeFloor`]. Only `Db::reset_time` lowers it.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-use super::waiting;
-
-/// Returns the time of the wall clock.
-pub(crate) fn since_epoch() -> Duration {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
-}
+use strandline_disk::runtime::Runtime;
 
 /// A lower bound for the store's time, which each command raises to its own time.
 ///
@@ -28,6 +23,7 @@ pub(crate) fn since_epoch() -> Duration {
 ///
 /// For example, if the clock is set back by 2 s, the floor applies for 20 s.
 pub(crate) struct TimeFloor {
+    runtime: Runtime,
     epoch: Instant,
     /// The floor at `epoch`, in tenths of a millisecond. All floors rise at the same speed, so the
     /// highest one is the one that is highest at `epoch`.
@@ -39,7 +35,8 @@ const NO_FLOOR: i64 = i64::MIN;
 
 impl Default for TimeFloor {
     fn default() -> Self {
-        Self { epoch: waiting::now(), origin: AtomicI64::new(NO_FLOOR) }
+        let runtime = Runtime::current();
+        Self { epoch: runtime.now(), runtime, origin: AtomicI64::new(NO_FLOOR) }
     }
 }
 
@@ -67,7 +64,7 @@ impl TimeFloor {
 
     /// Returns by how many tenths of a millisecond a floor has risen since `epoch`.
     fn rise(&self) -> i64 {
-        (waiting::since(self.epoch).as_micros() * 9 / 1000) as i64
+        (self.runtime.since(self.epoch).as_micros() * 9 / 1000) as i64
     }
 }
 

@@ -7,11 +7,9 @@
 //! | [`gap`] | keeps a checkpoint or a restored backup from using the positions of its original |
 //! | [`keyspace_options`] | selects the options of a keyspace by its name |
 //! | [`listeners`] | wakes the change feeds of a local store |
-//! | [`waiting`] | the periodic sync, and blocking that also works in a simulation |
 
 pub(crate) mod clock;
 pub(crate) mod directory;
 pub(crate) mod gap;
 pub(crate) mod keyspace_options;
 pub(crate) mod listeners;
-pub(crate) mod waiting;

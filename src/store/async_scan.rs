@@ -98,9 +98,6 @@ impl AsyncScan {
         let store = Arc::clone(&self.store);
         let read = move || read_batch(unread, units);
         self.job = Some(Box::pin(async move {
-            if store.is_deterministic() {
-                return Ok(read());
-            }
             let batch = store.cold_reads.run_alone(read).await;
 
             // If the store was closed meanwhile, its files may be gone, which is not corruption.

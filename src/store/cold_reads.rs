@@ -22,7 +22,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use async_channel::{Receiver, Sender, TrySendError};
 use event_listener::Event;
 use strandline_disk::is_portable;
-use strandline_disk::pool::{Job, JobClass, Next, cores};
+use strandline_disk::pool::{JobClass, Next, cores};
+use strandline_disk::runtime::{Job, Runtime};
 use strandline_engine::{self as engine, KeyspaceId, PointRead, View, Wanted};
 
 use crate::commit::lock;
@@ -76,6 +77,7 @@ struct Lookup {
 
 /// The queue of a store's cold reads, and the jobs that run them.
 pub(super) struct ColdReads {
+    runtime: Runtime,
     requests: Sender<Request>,
     shared: Arc<Shared>,
     /// A job is created when it is first needed.
@@ -93,10 +95,11 @@ struct Shared {
 }
 
 impl ColdReads {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(runtime: Runtime) -> Self {
         let count = cores().max(if is_portable() { PORTABLE_JOBS_MIN } else { JOBS_MIN });
         let (sender, requests) = async_channel::bounded(QUEUED_MAX);
         Self {
+            runtime,
             requests: sender,
             shared: Arc::new(Shared {
                 requests,
@@ -120,6 +123,7 @@ impl ColdReads {
             for &position in positions {
                 replies.push(self.submit(lookups, position).await?);
             }
+            self.runtime.give_way().await;
 
             for (&position, reply) in positions.iter().zip(replies) {
                 rows[position] = match reply.recv().await {
@@ -147,6 +151,7 @@ impl ColdReads {
             }
         }));
         self.enqueue(request).await?;
+        self.runtime.give_way().await;
 
         match outcome.recv().await {
             Ok(result) => Ok(result),
@@ -181,7 +186,10 @@ impl ColdReads {
 
             match room.take() {
                 None => room = Some(self.shared.room.listen()),
-                Some(room) => room.await,
+                Some(room) => {
+                    self.runtime.give_way().await;
+                    room.await;
+                }
             }
         }
     }
@@ -196,7 +204,7 @@ impl ColdReads {
             Some(job) => job,
             None => {
                 let shared = Arc::clone(&self.shared);
-                let job = Job::new(JobClass::Read, move || shared.run_slice(number))?;
+                let job = self.runtime.job(JobClass::Read, move || shared.run_slice(number))?;
                 self.jobs[number].get_or_init(|| job)
             }
         };
@@ -279,7 +287,6 @@ mod tests {
 
     use super::*;
     use crate::roles::local::journal::PageCache;
-    use crate::testing::TestDisk;
     use crate::{Db, MemoryBudget, Options};
 
     /// The values of even keys go to a value file.
@@ -438,13 +445,5 @@ mod tests {
         release();
         assert_eq!(block_on(second).unwrap().unwrap(), value(30));
         crate::fixture::wait_until(|| lock(&reads.shared.idle).len() == reads.jobs.len());
-    }
-
-    #[test]
-    fn a_crash_test_reads_on_the_callers_thread() {
-        let db = TestDisk::new(SimulatedDisk::new(1)).open("/db").unwrap();
-        fill(&db);
-        let _release = hold_jobs(&db);
-        assert_eq!(block_on(poll_once(db.get_async([2]))).unwrap().unwrap().unwrap(), value(2));
     }
 }

@@ -19,13 +19,13 @@ mod seen_expired_tests;
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use strandline_disk::Disk;
 use strandline_disk::platform::fork::{self, NotInherited};
-use strandline_disk::pool::Job;
+use strandline_disk::runtime::{Job, Runtime};
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read, View};
 
@@ -74,11 +74,7 @@ pub(crate) struct Store {
     durability: Durability,
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    /// A store under a crash test starts no threads, so that its I/O happens in the same order in
-    /// every run.
-    is_simulated: bool,
-    /// The number of calls of `new_token` under a crash test.
-    tokens: AtomicU64,
+    runtime: Runtime,
     /// Whether the job that deletes expired keys has been woken once. It then reschedules itself.
     is_purging: AtomicBool,
     /// Whether that job sleeps until the next deadline, so that a commit must wake it.
@@ -106,7 +102,7 @@ enum Current {
 struct Jobs {
     queue: Arc<Queue>,
     /// The job that deletes expired keys.
-    purger: Option<Job>,
+    purger: Job,
     /// The job that resumes a local store after a disk error.
     resumer: Option<engine::Resumer<Writer>>,
 }
@@ -118,6 +114,7 @@ impl Store {
         dir: &Path,
         options: &Options,
     ) -> Result<Self> {
+        let _entered = options.runtime.enter();
         let writer = Arc::new(writer);
         let role = writer.role();
         let has_crashed = role.is_local() && !writer.engine().recovery().closed;
@@ -137,10 +134,8 @@ impl Store {
             if role.is_local() {
                 let _ = purge::follow_clock(&writer);
             }
-            let start_purger = || purge::start(&writer, Arc::clone(&is_purger_resting));
-            let purger = options.engine.background.then(start_purger).transpose()?;
-            let resumes = options.engine.background && role.is_local();
-            let resumer = resumes.then(|| engine::Resumer::start(&writer)).transpose()?;
+            let purger = purge::start(&writer, Arc::clone(&is_purger_resting))?;
+            let resumer = role.is_local().then(|| engine::Resumer::start(&writer)).transpose()?;
             Ok(Jobs { queue: Arc::new(Queue::new(Arc::clone(&writer))), purger, resumer })
         };
         let jobs = (!options.is_read_only).then(start_jobs).transpose()?;
@@ -155,12 +150,11 @@ impl Store {
             jobs,
             lifecycle,
             losses: Arc::default(),
-            cold_reads: Arc::new(ColdReads::new()),
+            cold_reads: Arc::new(ColdReads::new(options.runtime.clone())),
             durability: options.durability,
             disk,
             dir: dir.into(),
-            is_simulated: options.is_simulated,
-            tokens: AtomicU64::new(0),
+            runtime: options.runtime.clone(),
             is_purging: AtomicBool::new(false),
             is_purger_resting,
             retries: async_channel::bounded(RETRY_THREADS_MAX),
@@ -211,13 +205,6 @@ impl Store {
     pub(crate) fn replica(&self) -> Option<&crate::roles::replica::ReplicatedLog> {
         let Current::Fixed(writer) = &self.writer else { return None };
         writer.role().replica()
-    }
-
-    /// Returns whether the store runs in a simulated cluster. It must then do on the caller's
-    /// thread what a real store leaves to the queue or to a new thread.
-    #[cfg(feature = "simulation")]
-    pub(crate) fn is_in_cluster_test(&self) -> bool {
-        self.replica().is_some_and(|replica| replica.host().real().is_none())
     }
 
     /// Returns this node's engine, under the same condition as [`writer`](Self::writer).
@@ -290,7 +277,6 @@ impl Store {
         for (position, row) in rows.iter_mut().enumerate() {
             let read = lookups.at(position);
             *row = match read.run_without_waiting() {
-                Err(engine::Error::NotInMemory(_)) if self.is_deterministic() => read.run()?,
                 Err(engine::Error::NotInMemory(_)) => {
                     cold.push(position);
                     continue;
@@ -309,23 +295,13 @@ impl Store {
         self.lifecycle.check().and(outcome)
     }
 
-    /// Returns whether the store is part of a test whose I/O must happen in the same order in every
-    /// run, and therefore on the caller's thread.
-    fn is_deterministic(&self) -> bool {
-        #[cfg(feature = "simulation")]
-        if self.is_in_cluster_test() {
-            return true;
-        }
-        self.is_simulated
-    }
-
     /// Returns the time by which keys expire.
     pub(crate) fn now_ms(&self) -> u64 {
         let writer = self.writer_unchecked();
         let clock_ms = writer.machine().time_floor().lift(self.clock.observe(|| writer.wall_ms()));
         let seen_ms = writer.seen_expired_ms();
         if seen_ms > clock_ms
-            && let Some(Jobs { purger: Some(purger), .. }) = &self.jobs
+            && let Some(Jobs { purger, .. }) = &self.jobs
         {
             // Until the job has run, new keys get deadlines by the time that was wrong.
             purger.wake();
@@ -369,12 +345,7 @@ impl Store {
 
     /// Returns a number that no other call for this store returns, on any node or after a restart.
     pub(crate) fn new_token(&self) -> u64 {
-        if !self.is_simulated {
-            return crate::state::waiting::random();
-        }
-
-        // A crash test must write the same bytes in every run. Its clock outlives the store.
-        self.disk.now().as_nanos() as u64 + self.tokens.fetch_add(1, Ordering::Relaxed)
+        self.runtime.random()
     }
 
     /// Returns the name of a keyspace as the engine stores it, including the encoded `Layout`. This
@@ -385,7 +356,7 @@ impl Store {
     }
 
     pub(crate) fn wake_purger(&self) {
-        if let Some(Jobs { purger: Some(purger), .. }) = &self.jobs
+        if let Some(Jobs { purger, .. }) = &self.jobs
             && (!self.is_purging.swap(true, Ordering::Relaxed)
                 | self.is_purger_resting.swap(false, Ordering::Relaxed))
         {
@@ -409,8 +380,8 @@ impl Store {
         self.durability
     }
 
-    pub(crate) fn simulated_disk(&self) -> Option<&Arc<dyn Disk>> {
-        self.is_simulated.then_some(&self.disk)
+    pub(crate) fn runtime(&self) -> &Runtime {
+        &self.runtime
     }
 
     pub(crate) fn location(&self) -> (&Arc<dyn Disk>, &Path) {
@@ -490,16 +461,7 @@ impl Store {
         self.writer()?.machine().check_outside_command()?;
 
         match &self.jobs {
-            #[cfg(feature = "simulation")]
-            Some(_) if self.is_in_cluster_test() => {
-                let writer = self.writer_unchecked();
-                let mut appended = writer.append(write)?;
-                if let crate::writer::role::Appended::Proposed(ticket) = &mut appended {
-                    ticket.finished().await;
-                }
-                writer.finish(appended)
-            }
-            Some(Jobs { queue, .. }) if !self.is_simulated => queue.commit(write).await,
+            Some(Jobs { queue, .. }) => queue.commit(write).await,
             _ => self.commit_uncounted(write),
         }
     }
@@ -539,9 +501,7 @@ impl Store {
     /// Stops the jobs that use the writer.
     pub(crate) fn stop_jobs(&self) {
         let Some(Jobs { purger, resumer, .. }) = &self.jobs else { return };
-        if let Some(job) = purger {
-            job.stop();
-        }
+        purger.stop();
         if let Some(resumer) = resumer {
             resumer.stop();
         }
@@ -551,10 +511,7 @@ impl Store {
     /// at intervals, so it may have acknowledged the last writes nevertheless.
     pub(crate) fn check_directory(&self) -> Result<()> {
         let path = engine::log_dir(&self.dir);
-        if self.is_simulated
-            || !self.writer_unchecked().role().is_local()
-            || self.disk.exists(&path)?
-        {
+        if !self.writer_unchecked().role().is_local() || self.disk.exists(&path)? {
             return Ok(());
         }
         Err(strandline_wal::Error::Vanished { path }.into())

@@ -11,11 +11,11 @@ use crate::{Db, Keyspace, Result};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Without background jobs, nothing deletes a key when it expires.
+/// No time passes, so nothing deletes a key when it expires.
 fn open(disk: &Arc<SimulatedDisk>) -> Result<Db> {
-    let mut options = Db::options();
-    options.engine.background = false;
-    Db::open_on(disk.mount(), "/db".as_ref(), &options, |_| PageCache::UNKNOWN)
+    Db::open_on(disk.mount(), "/db".as_ref(), &crate::fixture::stepped(disk), |_| {
+        PageCache::UNKNOWN
+    })
 }
 
 fn tokens(db: &Db) -> Keyspace {
@@ -36,7 +36,7 @@ fn keys(db: &Db) -> Vec<String> {
 }
 
 fn follows_clock(db: &Db) -> bool {
-    db.transaction().now() <= std::time::SystemTime::now()
+    db.transaction().now() <= std::time::UNIX_EPOCH + db.store().runtime().since_epoch()
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn a_reader_hides_the_key_and_an_erasure_accepts_the_file() {
     run_ahead(&db);
     assert_eq!(keys(&db), ["long"]);
 
-    let options = Db::options().read_only(true);
+    let options = crate::fixture::stepped(&disk).read_only(true);
     let reader = Db::open_reader(disk.mount(), "/db".as_ref(), &options).unwrap();
     assert_eq!(keys(&reader), ["long"]);
     db.erase_deleted().unwrap();

@@ -31,6 +31,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime};
 
+use strandline_disk::runtime::Stepped;
 use strandline_disk::{Disk, SimulatedDisk};
 
 use crate::commit::lock;
@@ -38,8 +39,7 @@ use crate::roles::local::journal::PageCache;
 use crate::store::Store;
 use crate::test_scope::{Substitute, log_id, resolve};
 use crate::types::error::panic_message;
-use crate::upkeep::cleaning::purge;
-use crate::{Db, Options, Result};
+use crate::{Db, Error, Options, Result, StorageError};
 
 #[doc(hidden)]
 pub use crate::test_scope::is_running;
@@ -54,11 +54,13 @@ pub use cluster::{Setup, Speculation};
 
 /// The simulated disk of one call of the workload or the check of a [`crash_test`].
 ///
-/// Its stores start no threads. They flush and compact during writes, and do their periodic work in
+/// Its stores start no threads. They flush and compact during writes. The jobs behind an async call
+/// run when its future is polled, and the others while time passes, as in
 /// [`advance_clock`](Self::advance_clock).
 #[derive(Clone)]
 pub struct TestDisk {
     disk: Arc<SimulatedDisk>,
+    jobs: Arc<Stepped>,
     fault: Option<Fault>,
     opened: Arc<Mutex<Opened>>,
 }
@@ -69,15 +71,7 @@ struct Opened {
     paths: BTreeSet<PathBuf>,
     /// Whether one of them had files before it was first opened.
     has_found_store: bool,
-    writers: Vec<Timer>,
-}
-
-/// Stands in for the thread that syncs a store periodically.
-struct Timer {
-    store: Weak<Store>,
-    interval: Duration,
-    /// The time of the next sync, by the clock of the disk.
-    due: Duration,
+    writers: Vec<Weak<Store>>,
 }
 
 impl Debug for TestDisk {
@@ -90,7 +84,14 @@ impl TestDisk {
     /// Wraps a disk into which the caller injects faults itself.
     #[doc(hidden)]
     pub fn new(disk: Arc<SimulatedDisk>) -> Self {
-        Self { disk, fault: None, opened: Arc::default() }
+        Self::with_schedule(disk, 0)
+    }
+
+    /// Like [`new`](Self::new), with a seed that decides when the jobs run.
+    #[doc(hidden)]
+    pub fn with_schedule(disk: Arc<SimulatedDisk>, seed: u64) -> Self {
+        let jobs = Stepped::new(Arc::clone(&disk), seed);
+        Self { disk, jobs, fault: None, opened: Arc::default() }
     }
 
     /// Opens the store at `path` on this disk with the default options, from any thread.
@@ -120,7 +121,7 @@ impl TestDisk {
         self.note_opening(path);
         options.check_directory(&*self.mount(), path)?;
         let mut options = options.clone();
-        options.is_simulated = true;
+        options.runtime = self.jobs.runtime();
         if options.is_read_only {
             return Db::open_reader(self.mount(), path, &options);
         }
@@ -129,10 +130,7 @@ impl TestDisk {
         options.engine.wal.new_log_id = log_id(path);
         let disk = strandline_engine::with_reserve(self.mount(), path);
         let db = Db::open_on(disk, path, &options, |_| PageCache::UNKNOWN)?;
-
-        let interval = options.sync_interval;
-        let due = self.disk.now().saturating_add(interval);
-        lock(&self.opened).writers.push(Timer { store: Arc::downgrade(db.store()), interval, due });
+        lock(&self.opened).writers.push(Arc::downgrade(db.store()));
         Ok(db)
     }
 
@@ -148,42 +146,40 @@ impl TestDisk {
         SystemTime::UNIX_EPOCH + self.disk.now()
     }
 
-    /// Lets time pass without waiting. The open stores then delete their expired keys, and sync if
-    /// their [`sync_interval`](Options::sync_interval) has passed.
+    /// Lets time pass without waiting, and runs the background jobs of the open stores meanwhile.
+    /// They delete the expired keys, sync once the [`sync_interval`](Options::sync_interval) has
+    /// passed since a write, and resume after an error of the disk.
     ///
     /// # Errors
     ///
-    /// If a fault hits that work. The clock has advanced nevertheless.
+    /// If a fault hits that work, or a store remains stopped. The clock has advanced nevertheless.
     ///
     /// # Panics
     ///
-    /// If the clock overflows a [`Duration`].
+    /// If the clock overflows.
     pub fn advance_clock(&self, by: Duration) -> Result<()> {
-        self.disk.advance_clock(by);
-        let now = self.disk.now();
+        let faults = self.disk.counters().faults;
+        self.jobs.pass(by);
+        self.jobs.run_all();
 
-        let mut stores = Vec::new();
-        for timer in &mut lock(&self.opened).writers {
-            let is_due = timer.due <= now;
-            if is_due {
-                timer.due = now.saturating_add(timer.interval);
-            }
-            stores.extend(timer.store.upgrade().map(|store| (store, is_due)));
+        // The jobs report to nobody, but the caller may rely on their work.
+        for db in self.writers() {
+            let engine = db.store().engine()?;
+            engine.log().failure().map_or(Ok(()), Err)?;
+            engine.check_running()?;
         }
-
-        for (store, is_due) in stores.into_iter().filter(|(store, _)| store.writer().is_ok()) {
-            let db = Db::of(store);
-
-            // Delete expired keys in steps, until one commits nothing.
-            let mut position = None;
-            while position.replace(db.position()) != Some(db.position()) {
-                purge(&db)?;
-            }
-            if is_due {
-                db.sync()?;
-            }
+        if self.disk.counters().faults > faults {
+            let cause = std::io::Error::other("a fault has hit the background work of a store");
+            return Err(Error::Storage(StorageError::new(cause)));
         }
         Ok(())
+    }
+
+    /// Returns the stores that are open for writing.
+    fn writers(&self) -> Vec<Db> {
+        let stores = lock(&self.opened).writers.clone();
+        let stores = stores.iter().filter_map(Weak::upgrade);
+        stores.filter(|store| store.writer().is_ok()).map(Db::of).collect()
     }
 
     /// Returns a handle that stops working when the simulated process ends.
@@ -216,13 +212,6 @@ impl TestDisk {
     fn opened_paths(&self) -> BTreeSet<PathBuf> {
         lock(&self.opened).paths.clone()
     }
-}
-
-/// Runs one step of the deletion of expired keys, which a store on a [`TestDisk`] does not do by
-/// itself.
-#[doc(hidden)]
-pub fn purge(db: &Db) -> Result<()> {
-    purge::step(&**db.store().writer()?, db.store().now_ms()).1
 }
 
 /// Returns the engine of a store, so that the crash fuzzer can back it up. With the feature

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_disk::runtime::Runtime;
 use strandline_engine::EngineOptions;
 
 use crate::state::keyspace_options::PerKeyspace;
@@ -30,8 +31,8 @@ pub struct Options {
     pub(crate) is_read_only: bool,
     pub(crate) creates: bool,
     pub(crate) keyspaces: Arc<PerKeyspace>,
-    /// Whether the store is under a crash test.
-    pub(crate) is_simulated: bool,
+    /// The real one, unless a test opens the store.
+    pub(crate) runtime: Runtime,
     #[cfg(feature = "backup")]
     pub(crate) backups: Option<Plan>,
     #[cfg(feature = "replicated")]
@@ -55,7 +56,7 @@ impl Default for Options {
             is_read_only: false,
             creates: true,
             keyspaces: Arc::default(),
-            is_simulated: false,
+            runtime: Runtime::REAL,
             #[cfg(feature = "backup")]
             backups: None,
             #[cfg(feature = "replicated")]

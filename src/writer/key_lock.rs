@@ -5,7 +5,6 @@ use std::time::Duration;
 use super::Writer;
 use crate::Result;
 use crate::commit::key_locks::{Claim, LockId};
-use crate::state::waiting;
 
 /// A key lock that is announced to all nodes needs time to be granted, and its holder to commit. It
 /// therefore lasts for `time_limit + LOCK_ROUND_TRIPS * round trip`. For example, 100 ms become 108
@@ -68,9 +67,9 @@ impl<'a> KeyLock<'a> {
             return Ok(Duration::ZERO);
         }
 
-        let began = waiting::now();
+        let began = self.writer.runtime.now();
         self.writer.finish(self.writer.role.announce(self.id, claim, time_limit)?)?;
-        Ok(waiting::since(began))
+        Ok(self.writer.runtime.since(began))
     }
 }
 

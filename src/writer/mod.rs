@@ -50,6 +50,7 @@
 
 pub(crate) mod backlog;
 pub(crate) mod key_lock;
+mod periodic_sync;
 pub(crate) mod queue;
 pub(crate) mod role;
 
@@ -58,6 +59,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use strandline_disk::Disk;
+use strandline_disk::runtime::{Runtime, Wait};
 use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceCommand, KeyspaceId, Read, SeenExpired, View, Worked};
 
@@ -65,6 +67,7 @@ use self::backlog::laps::{self, Orphans};
 use self::backlog::sweep::Sweep;
 use self::backlog::temporaries::Temporaries;
 use self::key_lock::{KeyLock, Reach};
+use self::periodic_sync::PeriodicSync;
 use self::role::{Appended, Role};
 use crate::commit::binding::Binding;
 use crate::commit::command::MachineSlot;
@@ -76,7 +79,6 @@ use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
 use crate::state::gap::Gap;
 use crate::state::listeners::Listeners;
-use crate::state::waiting::{self, PeriodicSync, Wait};
 use crate::{Durability, Error, Options, Position, Result};
 
 /// The reason why a write cannot be appended now.
@@ -130,7 +132,8 @@ pub(crate) enum Order<'a> {
 
 /// The only path by which the library writes.
 pub(crate) struct Writer {
-    /// `None` if the store runs without background threads.
+    runtime: Runtime,
+    /// Only a local store has unsynced writes.
     periodic_sync: Option<PeriodicSync>,
     role: Arc<dyn Role>,
     engine: engine::Engine,
@@ -146,10 +149,7 @@ pub(crate) struct Writer {
     temporaries: Temporaries,
     space: Arc<IngestionSpace>,
     listeners: Listeners,
-    /// The disk whose clock a crash test uses, to be repeatable.
-    clock: Option<Arc<dyn Disk>>,
     sweep: Mutex<Sweep>,
-    /// `None` in a simulation, whose files must not depend on what was read.
     seen_expired: Option<SeenExpired>,
 }
 
@@ -157,16 +157,24 @@ impl Writer {
     pub(crate) fn new(
         engine: engine::Engine,
         role: Arc<dyn Role>,
-        disk: &Arc<dyn Disk>,
         options: &Options,
     ) -> Result<Self> {
+        // The parts that are built here take their runtime from the thread.
+        let _entered = options.runtime.enter();
         let listeners = Listeners::default();
-        let start_sync =
-            || PeriodicSync::new(engine.log().clone(), options.sync_interval, listeners.event());
+        let start_sync = || {
+            PeriodicSync::new(
+                options.runtime.clone(),
+                engine.log().clone(),
+                options.sync_interval,
+                listeners.event(),
+            )
+        };
         let (key_locks, machine) = role.key_locks_and_machine();
 
         Ok(Self {
-            periodic_sync: options.engine.background.then(start_sync).transpose()?,
+            runtime: options.runtime.clone(),
+            periodic_sync: role.is_local().then(start_sync).transpose()?,
             gap: if role.is_replicated() { Gap::default() } else { Gap::find(engine.log()) },
             role,
             space: Arc::new(IngestionSpace::new(engine.clone())),
@@ -179,7 +187,6 @@ impl Writer {
             orphans: Orphans::default(),
             temporaries: Temporaries::default(),
             listeners,
-            clock: options.is_simulated.then(|| Arc::clone(disk)),
             sweep: Mutex::default(),
             seen_expired: None,
         })
@@ -205,10 +212,14 @@ impl Writer {
     /// Makes the writer remember in the store's directory which keys were seen as expired.
     pub(crate) fn in_dir(mut self, disk: &Arc<dyn Disk>, dir: &Path, options: &Options) -> Self {
         let own = (!self.role.is_replicated()).then_some(options.engine.group);
-        let group = self.role.group().or(own).filter(|_| !options.is_simulated);
+        let group = self.role.group().or(own);
         self.seen_expired = group.map(|group| SeenExpired::new(Arc::clone(disk), &group.dir(dir)));
         self.load_seen_expired();
         self
+    }
+
+    pub(crate) fn runtime(&self) -> &Runtime {
+        &self.runtime
     }
 
     pub(crate) fn engine(&self) -> &engine::Engine {
@@ -248,10 +259,7 @@ impl Writer {
 
     /// Keeps the time of later commands from falling below `now_ms`.
     pub(crate) fn raise_time_floor(&self, now_ms: u64) {
-        // The clock of a crash test never runs backwards, and a floor would rise in real time.
-        if self.clock.is_none() {
-            self.machine.time_floor().raise(now_ms);
-        }
+        self.machine.time_floor().raise(now_ms);
     }
 
     pub(crate) fn machine(&self) -> &MachineSlot {
@@ -310,9 +318,7 @@ impl Writer {
     /// Returns the wall clock, or on a replica the group's time, in milliseconds since the Unix
     /// epoch.
     pub(crate) fn wall_ms(&self) -> u64 {
-        self.clock
-            .as_ref()
-            .map_or_else(|| self.role.wall_ms(), |disk| disk.now().as_millis() as u64)
+        self.role.wall_ms(&self.runtime)
     }
 
     /// Locks the search for expired keys.
@@ -327,12 +333,12 @@ impl Writer {
     }
 
     fn shared(&self) -> RwLockReadGuard<'_, ()> {
-        waiting::yield_to_holder(&self.order);
+        self.runtime.yield_to_holder(&self.order);
         self.order.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn exclusive(&self) -> RwLockWriteGuard<'_, ()> {
-        waiting::yield_to_holder(&self.order);
+        self.runtime.yield_to_holder(&self.order);
         self.order.write().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -584,9 +590,9 @@ impl Writer {
         self.listeners.notify();
         waited?;
 
-        // Without background threads, the writing thread flushes and compacts. A failure of that
-        // does not affect this write.
-        while self.periodic_sync.is_none() && matches!(self.engine.work(), Ok(Worked::Done)) {}
+        // If the engine has no jobs, the writing thread flushes and compacts. A failure of that does
+        // not affect this write.
+        while !self.engine.has_jobs() && matches!(self.engine.work(), Ok(Worked::Done)) {}
         Ok(Position(index.0))
     }
 

@@ -4,7 +4,7 @@
 //! thread, as far as that needs no wait. It is then normally complete at its first poll.
 //!
 //! But even an append can block, on backpressure or on a new WAL segment. A future therefore queues
-//! any other write, or what is left to do of one, and a job of the shared thread pool commits it.
+//! any other write, or what is left to do of one, and a job commits it.
 //! In each *pass*, the job takes some writes and appends them all. The next step depends on the
 //! store:
 //!
@@ -33,13 +33,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_channel::oneshot;
-use strandline_disk::pool::{self, JobClass, Next};
+use strandline_disk::pool::{JobClass, Next};
+use strandline_disk::runtime::{Job, SPIN_MAX};
 use strandline_engine::Pause;
 
 use super::Writer;
 use crate::commit::{Write, lock};
-use crate::state::waiting;
-use crate::state::waiting::block_on;
 use crate::writer::role::Appended;
 use crate::{Error, MemoryReservation, Position, Result};
 
@@ -70,8 +69,8 @@ struct Pace {
 }
 
 struct Jobs {
-    committer: pool::Job,
-    resolver: Arc<pool::Job>,
+    committer: Job,
+    resolver: Arc<Job>,
 }
 
 /// The writes that are appended to a replicated log, and wait for their outcome.
@@ -138,7 +137,7 @@ impl Queue {
 
         let is_visible = appended.awaited() <= Some(self.writer.engine().applied().0);
         let is_written = is_visible && matches!(appended, Appended::Local(..));
-        let pause = is_written.then(|| self.writer.engine().pause_for(write.size())).flatten();
+        let pause = is_written.then(|| self.pause_for(write.size())).flatten();
         if is_visible && pause.is_none() {
             return self.writer.finish(appended);
         }
@@ -184,7 +183,7 @@ impl Queue {
         let memory = self.reserve(write.size());
         let cost = self.writer.role().cost(&write);
         let (reply, outcome) = oneshot::channel();
-        let submitted = Instant::now();
+        let submitted = self.writer.runtime().now();
         (Queued { write, appended: None, pause: None, reply, submitted, cost, memory }, outcome)
     }
 
@@ -210,7 +209,7 @@ impl Queue {
     fn start_jobs(self: &Arc<Self>) -> Result<Jobs> {
         let job = |run: fn(&Self) -> Next| {
             let queue = Arc::downgrade(self);
-            pool::Job::new(JobClass::Commit, move || {
+            self.writer.runtime().job(JobClass::Commit, move || {
                 // A panic must not end the job. The futures of the writes that it had taken learn
                 // of it when their channels close.
                 let run = || queue.upgrade().map_or(Next::WhenWoken, |queue| run(&queue));
@@ -229,6 +228,12 @@ impl Queue {
 
     fn jobs(&self) -> &Jobs {
         self.jobs.get().expect("the first write has created the jobs")
+    }
+
+    /// An engine without jobs shrinks its backlog only in writes, so a pause would be in vain.
+    fn pause_for(&self, len: usize) -> Option<Pause> {
+        let engine = self.writer.engine();
+        engine.has_jobs().then(|| engine.pause_for(len)).flatten()
     }
 
     fn reserve(&self, len: usize) -> Option<MemoryReservation> {
@@ -301,7 +306,7 @@ impl Queue {
         let Some(first_submitted) = pass.first().map(|queued| queued.submitted) else {
             // Waking this thread for each write of a lone task would add a fifth to a fast sync.
             let is_brisk = std::mem::take(&mut lock(&self.pace).is_brisk);
-            let has_write = is_brisk && waiting::spin_until(|| !self.is_empty());
+            let has_write = is_brisk && self.writer.runtime().spin_until(|| !self.is_empty());
             return if has_write { Next::Now } else { Next::WhenWoken };
         };
 
@@ -352,9 +357,9 @@ impl Queue {
         }
 
         let mut pace = lock(&self.pace);
-        let previous = pace.pass_ended.replace(Instant::now());
+        let previous = pace.pass_ended.replace(self.writer.runtime().now());
         pace.is_brisk = !role.finishes_in_background()
-            && previous.is_some_and(|ended| first_submitted < ended + waiting::SPIN_MAX);
+            && previous.is_some_and(|ended| first_submitted < ended + SPIN_MAX);
         Next::Now
     }
 
@@ -395,7 +400,7 @@ impl Queue {
 
         if let Ok(position) = outcome
             && !is_empty
-            && let Some(pause) = pause.or_else(|| self.writer.engine().pause_for(size))
+            && let Some(pause) = pause.or_else(|| self.pause_for(size))
         {
             lock(&self.throttled).push(Throttled { pause, position, reply });
             self.jobs().resolver.wake();
@@ -420,10 +425,15 @@ pub(crate) struct Submitted<'a> {
 
 impl Submitted<'_> {
     pub(crate) fn wait(self) -> Result<Position> {
-        block_on(Duration::MAX, self.outcome()).unwrap_or(Err(Error::Unknown))
+        self.queue
+            .writer
+            .runtime()
+            .block_on(Duration::MAX, self.outcome())
+            .unwrap_or(Err(Error::Unknown))
     }
 
     pub(crate) async fn outcome(mut self) -> Result<Position> {
+        self.queue.writer.runtime().give_way().await;
         (&mut self.outcome).await.unwrap_or(Err(Error::Unknown))
     }
 }

@@ -7,6 +7,7 @@ use std::any::Any;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use strandline_disk::runtime::{Runtime, Wait};
 use strandline_engine::{Engine, Entry, EntryKind, GroupId, Index, KeyspaceId, View};
 
 use super::key_lock::Reach;
@@ -18,9 +19,7 @@ use crate::commit::key_locks::{Claim, KeyLocks, LockId};
 use crate::commit::{Reads, Write};
 use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::Layered;
-use crate::state::clock;
 use crate::state::listeners::Listeners;
-use crate::state::waiting::Wait;
 use crate::{Error, Leadership, Position, Result, Value};
 
 /// The term that a store without replication reports. The first leader in Raft has term 1.
@@ -67,10 +66,6 @@ impl Appended {
 /// A write that is on its way through a Raft group.
 pub(crate) trait Proposal: Send + Sync {
     fn sequence(&self) -> u64;
-
-    /// Completes once the write has an outcome.
-    #[cfg(feature = "simulation")]
-    fn finished(&mut self) -> Wait<'_>;
 
     fn wait(self: Box<Self>) -> Result<Position>;
 }
@@ -264,8 +259,8 @@ pub(crate) trait Role: Any + Send + Sync {
 
     /// Returns the wall clock, or on a replica the group's time, in milliseconds since the Unix
     /// epoch.
-    fn wall_ms(&self) -> u64 {
-        clock::since_epoch().as_millis() as u64
+    fn wall_ms(&self, runtime: &Runtime) -> u64 {
+        runtime.since_epoch().as_millis() as u64
     }
 
     /// Returns whether [`wall_ms`](Self::wall_ms) can be relied on. A replica that has just started

@@ -8,13 +8,13 @@ use crate::roles::local::Local;
 use crate::roles::local::journal::{Journal, PageCache};
 
 fn open() -> Writer {
-    let mut options = Options::default();
-    options.engine.background = false;
-    let disk: Arc<dyn Disk> = SimulatedDisk::new(1);
+    let disk = SimulatedDisk::new(1);
+    let options = crate::fixture::stepped(&disk);
     let dir = "/db".as_ref();
     let engine = engine::Engine::open_on_disk(disk.clone(), dir, options.engine.clone()).unwrap();
-    let journal = Journal::recover(disk.clone(), dir, &engine, PageCache::UNKNOWN, true).unwrap();
-    Writer::new(engine, Local::new(journal), &disk, &options).unwrap()
+    let journal =
+        Journal::recover(disk.clone(), dir, &engine, PageCache::UNKNOWN, &options.runtime).unwrap();
+    Writer::new(engine, Local::new(journal), &options).unwrap()
 }
 
 fn reads(set: ReadSet, (snapshot, sequence): (Layered, u64)) -> Reads {

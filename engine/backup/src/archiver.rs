@@ -34,6 +34,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use strandline_disk::runtime;
 use strandline_engine::{Checkpoint, Engine, Entry, Index, LogHold};
 use strandline_wal::Lsn;
 
@@ -318,7 +319,7 @@ impl Archiver {
                 restorable: Arc::new(AtomicU64::new(NO_BACKUP_YET)),
                 ingestion: Arc::default(),
             },
-            archived_at: Instant::now(),
+            archived_at: runtime::now(),
             written_at_archive,
             clock_ms: 0,
             entry_ms: 0,
@@ -378,7 +379,7 @@ impl Archiver {
     /// the last five minutes. That can happen among replicas. A standalone store has then changed
     /// to a new [archive](Archiver::archive).
     pub fn has_rival(&self) -> bool {
-        self.rival_seen.is_some_and(|seen| seen.elapsed() < RIVAL_GONE_AFTER)
+        self.rival_seen.is_some_and(|seen| runtime::since(seen) < RIVAL_GONE_AFTER)
     }
 
     /// Continues the archive's most recent timeline, if this store's log contains its last entry.
@@ -408,7 +409,7 @@ impl Archiver {
         } else if !owner.owns(&self.archive, &catalog)? || self.contradicts(&catalog)? {
             owner.leave(&self.archive)?;
             self.change_to(owner.archive(self.archive.group())?);
-            self.rival_seen = Some(Instant::now());
+            self.rival_seen = Some(runtime::now());
             catalog = self.archive.catalog_of_newest()?;
         }
 
@@ -763,7 +764,7 @@ impl Archiver {
     fn keep_up(&mut self, lease: &mut Lease, progress: &Progress, done: u64) -> Result<()> {
         progress.advance(done)?;
         lease.keep(progress)?;
-        if self.archived_at.elapsed() >= Self::LOG_INTERVAL || self.is_log_urgent() {
+        if runtime::since(self.archived_at) >= Self::LOG_INTERVAL || self.is_log_urgent() {
             self.archive_entries(TipWrite::Now, &mut || lease.keep(progress))?;
         }
         Ok(())
@@ -862,7 +863,7 @@ impl Archiver {
         let has_backup = |id: &str| catalog.backups.iter().any(|backup| backup.0.timeline == id);
         let has_left = self.timeline.take_if(|timeline| !has_backup(&timeline.id)).is_some();
         if has_left && catalog.backups.iter().any(|backup| backup.time_ms() > backup_time_ms) {
-            self.rival_seen = Some(Instant::now());
+            self.rival_seen = Some(runtime::now());
         }
     }
 
@@ -881,7 +882,7 @@ impl Archiver {
         tip_write: TipWrite,
         before_upload: &mut dyn FnMut() -> Result<()>,
     ) -> Result<()> {
-        self.archived_at = Instant::now();
+        self.archived_at = runtime::now();
         self.written_at_archive = self.source.engine().log().stats().device_bytes;
         let Some(Timeline { id, mut tip, written, .. }) = self.timeline.clone() else {
             return Err(Error::Gap(self.source.engine().applied()));
@@ -931,7 +932,7 @@ impl Archiver {
                 // Without a fingerprint, the segment was unreadable. It may be this store's own, so
                 // it is no evidence of a rival.
                 if fingerprint.is_some() {
-                    self.rival_seen = Some(Instant::now());
+                    self.rival_seen = Some(runtime::now());
                 }
                 self.timeline = None;
                 return Err(Error::Gap(Index(tip.index)));
@@ -1072,12 +1073,12 @@ impl Archiver {
     /// Waits until the applied entries `first..=last` can be read, or `first` has been trimmed.
     fn await_committed(&self, first: u64, last: u64) -> Result<()> {
         let log = self.source.engine().log();
-        let started = Instant::now();
+        let started = runtime::now();
         while self.source.committed().0 < last && log.first().0 <= first {
-            if started.elapsed() > COMMIT_TIMEOUT {
+            if runtime::since(started) > COMMIT_TIMEOUT {
                 return Err(Error::Unavailable("its log does not become durable".into()));
             }
-            std::thread::sleep(POLL_INTERVAL);
+            runtime::sleep(POLL_INTERVAL);
         }
         Ok(())
     }

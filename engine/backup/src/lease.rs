@@ -17,6 +17,8 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use strandline_disk::runtime;
+
 use crate::format::LEASES;
 use crate::{Archive, Error, Progress, Result, format_time, now_ms, random_id};
 
@@ -89,6 +91,9 @@ impl Lease {
     pub(crate) fn take(archive: &Archive, holder: Holder, progress: &Progress) -> Result<Lease> {
         let archive = archive.clone();
         let id = random_id();
+        // A simulation that is replayed in one process draws the same ids again.
+        released().retain(|released| *released != id);
+
         let mut lease = Lease { archive, holder, id, keys: Vec::new(), renewed_ms: None };
         lease.keep(progress)?;
         Ok(lease)
@@ -158,7 +163,7 @@ impl Lease {
     fn wait_for_pruning(&mut self, progress: &Progress) -> Result<()> {
         for _ in 0..POLLS_MAX {
             match self.check_others() {
-                Err(Error::Busy { .. }) => std::thread::sleep(POLL_INTERVAL),
+                Err(Error::Busy { .. }) => runtime::sleep(POLL_INTERVAL),
                 checked => return checked,
             }
             // This only checks for cancellation.

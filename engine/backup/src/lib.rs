@@ -60,8 +60,9 @@ pub use target::Watch;
 pub use target::{Key, Target};
 pub use verify::Verified;
 
-use std::hash::{BuildHasher, Hasher};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use strandline_disk::runtime;
 
 /// Formats milliseconds since the Unix epoch as an RFC 3339 time in UTC.
 ///
@@ -81,10 +82,10 @@ fn to_ms(time: SystemTime) -> u64 {
 }
 
 fn now_ms() -> u64 {
-    to_ms(SystemTime::now())
+    to_ms(UNIX_EPOCH + runtime::since_epoch())
 }
 
 /// Returns 16 random hexadecimal digits.
 fn random_id() -> String {
-    format!("{:016x}", std::hash::RandomState::new().build_hasher().finish())
+    format!("{:016x}", runtime::random())
 }

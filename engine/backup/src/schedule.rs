@@ -8,6 +8,7 @@
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
+use strandline_disk::runtime;
 use strandline_engine::Index;
 
 use crate::{Archiver, Created, Error, Result, Retention};
@@ -69,7 +70,7 @@ impl Schedule {
     /// Creates a schedule whose first round is due at once.
     pub fn new(retention: Retention) -> Self {
         let period = retention.period();
-        Self { archived: None, next_check: Instant::now(), period, newest: Age::default() }
+        Self { archived: None, next_check: runtime::now(), period, newest: Age::default() }
     }
 
     /// Does whatever is due, and returns whether there was anything. The log is archived every
@@ -87,8 +88,8 @@ impl Schedule {
     ) -> Result<bool> {
         // A restart may forget a longer period, so a backup must record it at once.
         let has_longer_period = retention.period() > self.period;
-        let is_log_due =
-            self.archived.is_none_or(|at| at.elapsed() >= log_interval) || archiver.is_log_urgent();
+        let is_log_due = self.archived.is_none_or(|at| runtime::since(at) >= log_interval)
+            || archiver.is_log_urgent();
         if self.until_backup(archiver, retention, program).is_zero() {
             // An earlier run of this node or another node may have taken one.
             archiver.resume()?;
@@ -96,7 +97,7 @@ impl Schedule {
             return Ok(false);
         }
 
-        let started = Instant::now();
+        let started = runtime::now();
         match archiver.archive_log() {
             Err(Error::Gap(index)) if self.archived.is_some() => program.report_gap(index),
             Err(Error::Gap(_)) => {}
@@ -131,14 +132,14 @@ impl Schedule {
     /// Returns whether the newest state can no longer be restored, if a check is due. The check
     /// then stays due, so a new backup is tried until one succeeds.
     fn lacks_objects(&mut self, archiver: &Archiver, program: &impl Program) -> Result<bool> {
-        if Instant::now() < self.next_check {
+        if runtime::now() < self.next_check {
             return Ok(false);
         }
 
         match archiver.check_objects() {
             Ok(objects) => {
                 let intervals = 1 + (objects / OBJECTS_PER_INTERVAL) as u32;
-                self.next_check = Instant::now() + CHECK_INTERVAL * intervals;
+                self.next_check = runtime::now() + CHECK_INTERVAL * intervals;
                 Ok(false)
             }
             // The backup has just been pruned, which the next round of archiving notices.
@@ -205,9 +206,9 @@ impl Age {
         if self.0.is_none_or(|(known_ms, ..)| known_ms != time_ms) {
             let age = Duration::from_millis(now_ms.saturating_sub(time_ms));
             let is_past = time_ms <= now_ms + Self::AHEAD_MAX_MS;
-            self.0 = is_past.then(|| (time_ms, age, Instant::now()));
+            self.0 = is_past.then(|| (time_ms, age, runtime::now()));
         }
-        self.0.map(|(_, age, seen)| age + seen.elapsed())
+        self.0.map(|(_, age, seen)| age + runtime::since(seen))
     }
 }
 

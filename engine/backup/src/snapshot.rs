@@ -13,6 +13,7 @@
 //! Whenever it waits, it measures the replaced tables. If they take more space than the engine [can
 //! spare](Engine::reader_share), it drops both, and the backup fails with `Error::TooSlow`.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, TryRecvError};
@@ -21,6 +22,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use strandline_disk::Pacer;
+use strandline_disk::runtime::Runtime;
 use strandline_engine::{Checkpoint, CheckpointFile, Engine, Index, View};
 
 use crate::{Error, Result, digest};
@@ -57,6 +59,8 @@ pub(crate) struct Snapshot {
     messages: Receiver<Message>,
     /// The thread ends when the sender is dropped.
     thread: Option<(Sender<()>, JoinHandle<()>)>,
+    /// What [`check`](Self::check) must read itself, because there is no thread.
+    unchecked: Cell<Option<(View, Index)>>,
 }
 
 impl Snapshot {
@@ -72,11 +76,17 @@ impl Snapshot {
         let (stop, stopped) = mpsc::channel();
         let (sender, messages) = mpsc::channel();
 
+        // In a simulation, the reads of a second thread would come in another order in each run.
+        if Runtime::current().is_simulated() {
+            let unchecked = Some((view, since)).into();
+            return Ok(Snapshot { shared, messages, thread: None, unchecked });
+        }
+
         let reader = Reader { db: db.clone(), shared: shared.clone(), sender, stopped };
         let thread = std::thread::Builder::new().name("backup-reader".into());
         let thread = thread.spawn(move || reader.run(view, since));
         let thread = thread.map_err(Error::no_thread)?;
-        Ok(Snapshot { shared, messages, thread: Some((stop, thread)) })
+        Ok(Snapshot { shared, messages, thread: Some((stop, thread)), unchecked: Cell::default() })
     }
 
     /// Waits for the result of the check. Calls `meanwhile` with each list of keys, and several
@@ -85,6 +95,9 @@ impl Snapshot {
         &self,
         mut meanwhile: impl FnMut(Option<Vec<u8>>) -> Result<()>,
     ) -> Result<u64> {
+        if let Some((view, since)) = self.unchecked.take() {
+            return digest::check_changes(&view, since, Pacer::default(), meanwhile);
+        }
         loop {
             match self.messages.recv_timeout(POLL_INTERVAL) {
                 Ok(Message::List(list)) => {

@@ -7,7 +7,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use strandline_disk::pool::{Job, JobClass, Next};
+use strandline_disk::pool::{JobClass, Next};
+use strandline_disk::runtime::{self, Job, Runtime};
 
 use super::Engine;
 use super::backoff::Backoff;
@@ -33,7 +34,8 @@ pub struct Resumer<S> {
 }
 
 impl<S: Resumable> Resumer<S> {
-    /// Starts the job. It must be [stopped](Self::stop) before the store is closed.
+    /// Starts the job on the [current runtime](Runtime::current). It must be [stopped](Self::stop)
+    /// before the store is closed.
     ///
     /// # Errors
     ///
@@ -42,10 +44,10 @@ impl<S: Resumable> Resumer<S> {
         let weak = Arc::downgrade(store);
         let mut backoff = Backoff::default();
         let slice = move || {
-            let step = |store: Arc<S>| Self::step(&store, &mut backoff, Instant::now);
+            let step = |store: Arc<S>| Self::step(&store, &mut backoff, runtime::now);
             weak.upgrade().map_or(Next::WhenWoken, step)
         };
-        let job = Arc::new(Job::new(JobClass::Commit, slice)?);
+        let job = Arc::new(Runtime::current().upkeep(JobClass::Commit, slice)?);
 
         let weak = Arc::downgrade(&job);
         store.engine().on_failure(move || {

@@ -178,11 +178,17 @@ impl Engine {
         Some(Pause { throttle: Arc::clone(throttle), bytes, sleep: None })
     }
 
+    /// Returns whether the engine does its own [background work](crate::EngineOptions::background).
+    #[inline]
+    pub fn has_jobs(&self) -> bool {
+        self.inner.background.has_jobs()
+    }
+
     /// Sleeps for the [pause](Engine::pause_for) of a write of `bytes` bytes. In a store without
     /// [background work](crate::EngineOptions::background) it returns at once, because nothing
     /// would shrink the backlog meanwhile.
     pub fn throttle(&self, bytes: usize) {
-        if !self.inner.background.has_jobs() {
+        if !self.has_jobs() {
             return;
         }
 

@@ -13,6 +13,7 @@ use std::ops::{Bound, Deref, RangeBounds};
 use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use strandline::{
     AsKey, AsValue, Batch, Change, Db, Durability, Error, Holder, KeyType, Position, Readable,
@@ -41,6 +42,8 @@ const BULK_VALUE_LEN: usize = 24 << 10;
 /// The writes of a burst and the length of their values. With tiny files, each fills a WAL group.
 const BURST_LEN: usize = 4;
 const BURST_VALUE_LEN: usize = 7 << 10;
+/// An async call yields once for each job that it waits for, and a few times at most.
+const POLLS_MAX: usize = 100;
 const EVERYTHING: Range = (Bound::Unbounded, Bound::Unbounded);
 
 /// Runs a program on the calling thread, and adds what it did to `tally`.
@@ -632,19 +635,7 @@ impl Runner<'_> {
             *version = version.aged();
         }
 
-        let before = self.model.current().position;
-        self.internal_commits.insert(before + 1);
-        self.record_write(
-            db,
-            self.model.state().clone(),
-            Durability::Disk,
-            strandline::testing::purge(db),
-        )?;
-
-        // A second purge must find nothing to commit.
-        let after = db.position();
-        strandline::testing::purge(db)?;
-        ensure(db.position() == after, || "expired keys are left after their deletion".into())
+        self.record_commits(db, None, self.machine.run_jobs(Duration::ZERO))
     }
 
     /// Compacts a range. For a whole expiring keyspace, the store may first make a commit that
@@ -1059,12 +1050,15 @@ fn checkpoint_path(number: usize) -> String {
     format!("/checkpoint-{number}")
 }
 
-/// Runs an async write. A store without threads finishes it in the first poll.
+/// Runs an async call. The store has no threads, so its jobs run when the future is polled.
 fn complete<T>(future: impl Future<Output = T>) -> T {
-    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(output) => output,
-        Poll::Pending => panic!("an async write waits although the store has no threads"),
+    let mut future = pin!(future);
+    for _ in 0..POLLS_MAX {
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            return output;
+        }
     }
+    panic!("an async call never completes");
 }
 
 /// Returns the range of the keys that start with `prefix`. No key of a program lies beyond it.

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use strandline::testing::TestDisk;
 use strandline::{CachePriority, Compression, Db, Error, Options};
@@ -21,6 +21,9 @@ pub(crate) const STORE: &str = "/store";
 
 pub(crate) struct Machine {
     disk: Arc<SimulatedDisk>,
+    /// The runtime of the latest opening.
+    process: TestDisk,
+    schedule_seed: u64,
     options: Options,
     is_full: bool,
     /// Whether the disk was full at some time since the store was opened.
@@ -40,6 +43,8 @@ impl Machine {
         disk.set_hard_links(setup.has_hard_links);
         disk.set_reserves_zeros(setup.reserves_zeros);
         Machine {
+            process: TestDisk::new(Arc::clone(&disk)),
+            schedule_seed: setup.disk_seed << 16,
             disk,
             options: options(setup),
             is_full: false,
@@ -61,7 +66,9 @@ impl Machine {
     pub(crate) fn open(&mut self, path: &str) -> strandline::Result<Db> {
         self.faults_at_opening = self.disk.counters().faults;
         self.was_full = self.is_full;
-        TestDisk::new(Arc::clone(&self.disk)).open_with(path, &self.options)
+        self.schedule_seed += 1;
+        self.process = TestDisk::with_schedule(Arc::clone(&self.disk), self.schedule_seed);
+        self.process.open_with(path, &self.options)
     }
 
     /// Opens the store once more, beside its writer.
@@ -134,6 +141,11 @@ impl Machine {
 
     pub(crate) fn idle(&self) {
         self.disk.advance_clock(IDLE_TIME);
+    }
+
+    /// Lets the background jobs of the store run for this long.
+    pub(crate) fn run_jobs(&self, duration: Duration) -> strandline::Result<()> {
+        self.process.advance_clock(duration)
     }
 
     /// Crashes the machine now. Returns whether it lost power.

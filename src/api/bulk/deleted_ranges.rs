@@ -24,7 +24,6 @@ use crate::commit::{OnConflict, Reads};
 use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
-use crate::state::waiting;
 use crate::store::Store;
 use crate::{Error, Position, Result};
 
@@ -86,7 +85,7 @@ impl DeletedRanges {
         for _ in 0..RETRIES_MAX {
             let key_lock = writer.key_lock(reach);
             key_lock.acquire(&claim, time_limit)?;
-            let began = waiting::now();
+            let began = store.runtime().now();
 
             let later = OpenSnapshot::begin(store)?;
             if set.has_put_since(self.snapshot.state().view.index(), &later.state().view)? {
@@ -103,7 +102,7 @@ impl DeletedRanges {
             if let Some(position) = attempt(&self.snapshot)? {
                 return Ok(position);
             }
-            time_limit = time_limit.max(2 * waiting::since(began));
+            time_limit = time_limit.max(2 * store.runtime().since(began));
         }
         Err(Error::Conflict)
     }

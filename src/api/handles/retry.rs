@@ -17,12 +17,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use strandline_disk::runtime::{Runtime, SPIN_MAX};
+
 use super::closure::{self, refuse_nesting};
 use super::transaction::{OpenSnapshot, Transaction};
 use crate::commit::history::{ReadSet, WriteSet};
 use crate::commit::key_locks::{Claim, TIME_LIMIT_MIN};
 use crate::commit::{OnConflict, Write};
-use crate::state::waiting;
 use crate::store::Store;
 use crate::writer::Writer;
 use crate::writer::key_lock::{KeyLock, Reach};
@@ -36,7 +37,7 @@ const ATTEMPTS_MAX: usize = 1000;
 const OVERRUNS_MAX: usize = 16;
 
 /// The most optimistic attempts after the first. They stop once one has taken longer than
-/// [`SPIN_MAX`](waiting::SPIN_MAX), which is about what waiting for a lock can cost.
+/// [`SPIN_MAX`], which is about what waiting for a lock can cost.
 const OPTIMISTIC_RETRIES_MAX: usize = 4;
 
 /// The pause before each of those attempts. Two threads that retried at once would keep
@@ -117,7 +118,8 @@ pub(crate) fn transact<T, E: From<Error>>(
     mut body: impl FnMut(&mut Transaction) -> Result<T, E>,
 ) -> Result<(T, Position), E> {
     refuse_nesting()?;
-    let (output, open, write, attempts) = first_attempt(Transaction::new(store), &mut body)?;
+    let (output, open, write, attempts) =
+        first_attempt(store.runtime(), Transaction::new(store), &mut body)?;
     match store.commit(Arc::clone(&write)) {
         Err(Error::Conflict) => drop(open),
         outcome => return outcome.map(|position| (output, position)).map_err(E::from),
@@ -131,21 +133,11 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
     mut body: impl FnMut(&mut Transaction) -> Result<T, E> + Send + 'static,
 ) -> Result<(T, Position), E> {
     refuse_nesting()?;
-
-    // A crash test must be repeatable, so it cannot use another thread.
-    if store.simulated_disk().is_some() {
-        return transact(store, body);
-    }
     let transaction = Transaction::new_async(store).await;
-    let (output, open, write, attempts) = first_attempt(transaction, &mut body)?;
+    let (output, open, write, attempts) = first_attempt(store.runtime(), transaction, &mut body)?;
     match store.commit_async(Arc::clone(&write)).await {
         Err(Error::Conflict) => drop(open),
         outcome => return outcome.map(|position| (output, position)).map_err(E::from),
-    }
-
-    #[cfg(feature = "simulation")]
-    if store.is_in_cluster_test() {
-        return retry(store, attempts, write, body);
     }
 
     // The retries run on a thread of their own. Other writers wait for the key lock to be released,
@@ -164,26 +156,28 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
     };
 
     // The closure and its handles are dropped before the caller continues.
-    let thread = std::thread::Builder::new().name("strandline-retry".into()).spawn(move || {
+    let thread = store.runtime().spawn("strandline-retry", move || {
         let (outcome, reply) = run();
         drop(permit);
         let _ = reply.try_send(outcome);
     });
     thread.map_err(|error| Error::Storage(StorageError::new(error)))?;
+    store.runtime().give_way().await;
     outcome.recv().await.map_err(|_| Error::Unknown)?.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 /// Runs `body`. Returns its output, its snapshot, the write to commit, and the state for further
 /// attempts. The snapshot must stay open until the write has been validated.
 fn first_attempt<T, E: From<Error>>(
+    runtime: &Runtime,
     mut transaction: Transaction,
     body: &mut impl FnMut(&mut Transaction) -> Result<T, E>,
 ) -> Result<(T, OpenSnapshot, Arc<Write>, Attempts), E> {
-    let began = waiting::now();
+    let began = runtime.now();
     let output = closure::run(&mut transaction, body)??;
 
     let (open, write) = transaction.into_write(OnConflict::FailAtOnce)?;
-    let time_limit = TIME_LIMIT_MIN.max(2 * waiting::since(began));
+    let time_limit = TIME_LIMIT_MIN.max(2 * runtime.since(began));
     let attempts = Attempts { began, time_limit, claim: Claim::default(), strays: 0 };
     Ok((output, open, Arc::new(write), attempts))
 }
@@ -196,19 +190,18 @@ fn retry<T, E: From<Error>>(
     mut body: impl FnMut(&mut Transaction) -> Result<T, E>,
 ) -> Result<(T, Position), E> {
     let writer = store.writer()?;
+    let runtime = store.runtime();
 
-    // The number of attempts in a crash test must not depend on the time.
-    let is_real_and_local = writer.role().is_local() && store.simulated_disk().is_none();
     let mut began = attempts.began;
     for _ in 0..OPTIMISTIC_RETRIES_MAX {
-        let failed = waiting::now();
-        let is_short = failed.saturating_duration_since(began) < waiting::SPIN_MAX;
-        if !is_real_and_local || last.durability == Durability::Disk || !is_short {
+        let failed = runtime.now();
+        let is_short = failed.saturating_duration_since(began) < SPIN_MAX;
+        if !writer.role().is_local() || last.durability == Durability::Disk || !is_short {
             break;
         }
-        waiting::spin_until(|| waiting::since(failed) >= OPTIMISTIC_PAUSE);
+        runtime.spin_until(|| runtime.since(failed) >= OPTIMISTIC_PAUSE);
 
-        began = waiting::now();
+        began = runtime.now();
         let (output, write, appended) = attempt(store, &writer, &mut body)?;
         store.monitor().commits().count_retry();
         let timer = store.monitor().begin_commit(&write);
@@ -227,7 +220,7 @@ fn retry<T, E: From<Error>>(
     let mut overruns = 0;
     let mut expiries = 0;
     for count in 1..ATTEMPTS_MAX {
-        let is_late = count >= 2 && waiting::since(attempts.began) >= ESCALATE_AFTER;
+        let is_late = count >= 2 && runtime.since(attempts.began) >= ESCALATE_AFTER;
         let is_escalated = is_late || count >= ESCALATE_AFTER_ATTEMPTS;
         attempts.learn(&last, is_escalated);
         drop(last);
@@ -241,10 +234,10 @@ fn retry<T, E: From<Error>>(
         let granted = key_lock.acquire(&attempts.claim, attempts.time_limit)?;
 
         store.monitor().commits().count_retry();
-        let began = waiting::now();
+        let began = runtime.now();
         let (output, write, appended) = attempt(store, &writer, &mut body)?;
         overruns += usize::from(attempts.adapt_time_limit(
-            waiting::since(began),
+            runtime.since(began),
             granted,
             writer.has_key_lock(),
         ));
@@ -254,7 +247,7 @@ fn retry<T, E: From<Error>>(
         // kept too, because the replicas may still reject the write.
         let is_announced = reach == Reach::AllNodes;
         kept = (is_announced || matches!(appended, Appended::Conflict { .. })).then_some(key_lock);
-        let proposed = waiting::now();
+        let proposed = runtime.now();
         let timer = store.monitor().begin_commit(&write);
         match store.end_commit(timer, writer.finish(appended)) {
             Err(Error::Conflict) => last = write,
@@ -270,7 +263,7 @@ fn retry<T, E: From<Error>>(
 
         // Pause only without a key lock, because other writers would have to wait meanwhile.
         if kept.is_none() {
-            waiting::sleep(PAUSE_MAX.min(2 * waiting::since(proposed)));
+            runtime.sleep(PAUSE_MAX.min(2 * runtime.since(proposed)));
         }
 
         expiries += usize::from(writer.has_expired(&last));
@@ -342,7 +335,8 @@ mod tests {
         // A debug build is too slow for optimistic retries, so their clock starts in the future.
         let increment = || {
             let (_, open, write, mut attempts) =
-                first_attempt(Transaction::new(db.store()), &mut &count_in).unwrap();
+                first_attempt(&Runtime::REAL, Transaction::new(db.store()), &mut &count_in)
+                    .unwrap();
             attempts.began += Duration::from_secs(3600);
             drop(open);
             retry(db.store(), attempts, write, count_in).unwrap();

@@ -103,7 +103,7 @@ pub fn salvage_with(
     let expired_ms = source.store().writer()?.seen_expired_ms();
 
     let Destination { disk, dir, wal } = Destination::open(source.store(), to)?;
-    let background = source.store().simulated_disk().is_none();
+    let background = !source.store().runtime().is_simulated();
     let options = EngineOptions { wal, background, ..Options::default().engine };
     engine::write_copy(&*disk, &dir, || {
         let target = Engine::open_on_disk(Arc::clone(&disk), &dir, options)?;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_disk::runtime::block_on;
 use strandline_node::{MemberRole, NodeId};
 
 use crate::roles::replica::ReplicatedLog;
 use crate::roles::replica::host::Host;
-use crate::state::waiting::block_on;
 use crate::store::Store;
 use crate::upkeep::monitor::cluster::down_members;
 use crate::{Db, Position, Result, Snapshot};

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use strandline_disk::runtime::block_on;
 use strandline_disk::{RealDisk, SyncMethod};
 use strandline_node as node;
 use strandline_node::{GroupId, Joining, NodeId};
@@ -19,7 +20,6 @@ use crate::roles::replica::host::RealHost;
 use crate::roles::replica::preparation::PreparationService;
 use crate::roles::replica::proposer::Proposer;
 use crate::state::gap::Gap;
-use crate::state::waiting::block_on;
 use crate::store::{Lifecycle, Store};
 use crate::upkeep::backups::cluster::NodeBackups;
 use crate::{Db, Error, Options, Position, Result};

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use strandline_disk::Disk;
+use strandline_disk::runtime::Wait;
 use strandline_engine as engine;
 use strandline_engine::{Engine, Index, PendingBatch};
 
@@ -31,7 +32,6 @@ use crate::commit::history::WriteSet;
 use crate::commit::{Action, Reads, Write};
 use crate::state::directory::is_of_node;
 use crate::state::listeners::Listeners;
-use crate::state::waiting::Wait;
 use crate::writer::role::{Appended, LOCAL_TERM, Role};
 use crate::writer::{Claims, Footprint, Obstacle, Order, Writer, conflict};
 use crate::{Durability, Leadership, Options, Position, Result};
@@ -283,7 +283,6 @@ pub(crate) fn recover(
         return foreign();
     }
 
-    let is_deterministic = !options.engine.background;
-    let journal = Journal::recover(disk, path, &engine, page_cache(path), is_deterministic)?;
+    let journal = Journal::recover(disk, path, &engine, page_cache(path), &options.runtime)?;
     Ok((engine, journal))
 }

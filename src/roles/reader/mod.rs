@@ -32,7 +32,6 @@ use self::disk::CopyOnWrite;
 pub(crate) use self::role::Reader;
 use crate::roles::local;
 use crate::roles::local::journal::{self, PageCache};
-use crate::state::clock;
 use crate::state::directory::is_of_node;
 use crate::writer::Writer;
 use crate::{Error, Options, Result};
@@ -61,7 +60,7 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, path: &Path, options: &Options) -> Resu
         options.engine.group = group;
     }
 
-    let began = if options.is_simulated { disk.now() } else { clock::since_epoch() };
+    let began = options.runtime.since_epoch();
     let descriptors = Descriptors::default();
     let (engine, tail) = recover(disk, path, &options, &descriptors)?;
     let reader = Reader::new(Arc::clone(disk), path, options, descriptors, tail);
@@ -255,7 +254,7 @@ mod tests {
 
         let mut options = Db::options().read_only(true);
         options.engine = options.engine.for_salvage();
-        options.is_simulated = true;
+        options.runtime = strandline_disk::runtime::Stepped::new(disk.clone(), 1).runtime();
         let disk = Overtaken { disk: disk.mount(), writer: Some(writer.clone()).into() };
         let reader = Db::open_reader(Arc::new(disk), "/db".as_ref(), &options).unwrap();
         assert!(reader.contains_key("untouched").unwrap());

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use strandline_disk::Disk;
+use strandline_disk::runtime::Wait;
 use strandline_engine as engine;
 use strandline_engine::{Engine, Index};
 
@@ -14,7 +15,6 @@ use crate::commit::command::Command;
 use crate::commit::{Reads, Write, lock};
 use crate::keys::layout::Deadline;
 use crate::state::listeners::Listeners;
-use crate::state::waiting::Wait;
 use crate::writer::role::{Appended, LOCAL_TERM, Lapsed, Role};
 use crate::writer::{Footprint, Obstacle, Order, Writer};
 use crate::{Error, Leadership, Options, Result, Value};
@@ -43,7 +43,7 @@ impl Reader {
     }
 
     pub(super) fn writer(self: &Arc<Self>, engine: Engine) -> Result<Writer> {
-        let writer = Writer::new(engine, Arc::clone(self) as _, &self.disk, &self.options)?;
+        let writer = Writer::new(engine, Arc::clone(self) as _, &self.options)?;
         Ok(writer.in_dir(&self.disk, &self.dir, &self.options))
     }
 

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_disk::runtime::Wait;
 use strandline_engine as engine;
 use strandline_engine::Index;
 use strandline_node as node;
@@ -15,7 +16,6 @@ use strandline_replication::group::{DelayReport, TimeUncertainty};
 
 use super::format::Reply;
 use super::window::{WINDOW_SIZE_MAX, WINDOW_SIZE_MIN};
-use crate::state::waiting::Wait;
 use crate::{Error, Leadership, Result};
 
 /// The Raft node below a store. Most methods stand for those of [`GroupHandle`]. A cluster test
@@ -96,6 +96,12 @@ pub(crate) trait Host: Send + Sync {
     /// Shows a cluster test that a machine was registered, and which replies it can decode.
     #[cfg(feature = "simulation")]
     fn observe_machine(&self, _check_reply: CheckReply) {}
+
+    /// Returns whether [`observe_run`](Self::observe_run) is worth the proof that it needs.
+    #[cfg(feature = "simulation")]
+    fn observes_runs(&self) -> bool {
+        false
+    }
 
     /// Shows a cluster test a run of a command: the detail of its reply, and the proof of its reads.
     #[cfg(feature = "simulation")]

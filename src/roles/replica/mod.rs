@@ -37,6 +37,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use strandline_disk::runtime::block_on;
 use strandline_engine as engine;
 use strandline_node as node;
 use strandline_node::Refusal;
@@ -47,7 +48,6 @@ use self::handler::HandlerState;
 use self::host::{Host, RealHost};
 use self::proposer::{Proposer, Ticket};
 use crate::commit::{Action, Write, lock};
-use crate::state::waiting::block_on;
 use crate::{Error, Result, StorageError};
 
 /// This node's replica of a store. Dropping it closes the replica.

@@ -16,8 +16,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use strandline_disk::runtime::{self, block_on};
 use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceId};
 use strandline_node::{GroupId, MemberRole, Node, NodeId, service};
@@ -26,7 +27,6 @@ use super::format::Input;
 use super::host::RealHost;
 use crate::commit::ingestion_space::{IngestionSpace, Offer, Staged};
 use crate::commit::lock;
-use crate::state::waiting::block_on;
 use crate::{Error, Result, StorageError};
 
 /// The interval at which the replicas are asked whether they have their tables.
@@ -131,16 +131,16 @@ pub(crate) fn prepare(host: &RealHost, staging: KeyspaceId, staged: &Staged) -> 
         matches!(block_on(Duration::MAX, response), Some(Ok(bytes)) if bytes == NOT_DONE)
     };
 
-    let began = Instant::now();
+    let began = runtime::now();
     let mut own_time = Duration::ZERO;
     loop {
         pending.retain(is_pending);
         if pending.contains(&own) {
-            own_time = began.elapsed();
-        } else if pending.is_empty() || began.elapsed() > own_time * SLOWEST_FACTOR + GRACE {
+            own_time = runtime::since(began);
+        } else if pending.is_empty() || runtime::since(began) > own_time * SLOWEST_FACTOR + GRACE {
             return Ok(());
         }
-        thread::sleep(POLL_INTERVAL);
+        runtime::sleep(POLL_INTERVAL);
     }
 }
 

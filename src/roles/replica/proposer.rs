@@ -45,6 +45,7 @@ use std::time::{Duration, Instant};
 use event_listener::Event;
 use futures_channel::oneshot;
 use strandline_disk::canary;
+use strandline_disk::runtime::{self, block_on};
 use strandline_engine as engine;
 use strandline_engine::{ENTRY_HEADER_LEN, Index, KeyspaceId, OpKind, Read};
 use strandline_node::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter};
@@ -61,8 +62,6 @@ use super::sessions::upkeep::Schedule;
 use super::window::{self, Next, Window};
 use crate::commit::{Action, Write, lock};
 use crate::keys::layout::Layout;
-use crate::state::waiting;
-use crate::state::waiting::block_on;
 use crate::writer::role::Proposal;
 use crate::{CommandError, Error, Leadership, Position, Result};
 
@@ -171,8 +170,6 @@ pub(crate) struct Ticket {
     proposer: Arc<Proposer>,
     sequence: u64,
     outcome: oneshot::Receiver<(Result<Reply>, Index)>,
-    /// The outcome, if it has been taken from the channel.
-    received: Option<(Result<Reply>, Index)>,
     /// Keeps the write alive until it has settled, because speculative transactions read it.
     write: Arc<Write>,
 }
@@ -182,12 +179,6 @@ impl Proposal for Ticket {
         self.sequence
     }
 
-    #[cfg(feature = "simulation")]
-    fn finished(&mut self) -> waiting::Wait<'_> {
-        self.proposer.send();
-        Box::pin(async { self.received = (&mut self.outcome).await.ok() })
-    }
-
     fn wait(self: Box<Self>) -> Result<Position> {
         Ticket::wait(*self)
     }
@@ -195,11 +186,10 @@ impl Proposal for Ticket {
 
 impl Ticket {
     pub(crate) fn wait(mut self) -> Result<Position> {
-        let outcome =
-            self.received.take().or_else(|| self.outcome.try_recv().ok()?).or_else(|| {
-                self.proposer.send();
-                block_on(Duration::MAX, &mut self.outcome)?.ok()
-            });
+        let outcome = self.outcome.try_recv().ok().flatten().or_else(|| {
+            self.proposer.send();
+            block_on(Duration::MAX, &mut self.outcome)?.ok()
+        });
         let (reply, index) = outcome.ok_or(Error::Unknown)?;
         self.proposer.host.observe_outcome(self.sequence, &reply);
         self.proposer.settle(self.sequence, index);
@@ -231,15 +221,15 @@ impl Proposer {
         let state = State {
             jobs: VecDeque::new(),
             finished: Vec::new(),
-            session: Session::new(host.id(), waiting::random() as u32),
-            window: Window::new(host.window_size(), waiting::now()),
+            session: Session::new(host.id(), runtime::random() as u32),
+            window: Window::new(host.window_size(), runtime::now()),
             has_alarm: false,
-            upkeep: Schedule::new(waiting::now()),
+            upkeep: Schedule::new(runtime::now()),
             upkeep_token: None,
             last_sequence: 0,
             last_unawaited: 0,
             last_index: Index(0),
-            last_reply: waiting::now(),
+            last_reply: runtime::now(),
             singles: 0,
             last_spared: 0,
             last_timeout: None,
@@ -276,10 +266,10 @@ impl Proposer {
         let sequence = state.last_sequence;
         then(sequence);
 
-        let submitted = waiting::now();
+        let submitted = runtime::now();
         state.window.push(cost);
         state.jobs.push_back(Job { write: Arc::clone(&write), submitted, lost_leaders: 0, reply });
-        Ok(Ticket { proposer: Arc::clone(self), sequence, outcome, received: None, write })
+        Ok(Ticket { proposer: Arc::clone(self), sequence, outcome, write })
     }
 
     /// Proposes the queued writes for which the session has room.
@@ -313,12 +303,12 @@ impl Proposer {
             let jobs = state.jobs.range(positions.clone()).zip(labels);
             requests
                 .extend(jobs.map(|(job, label)| (label, Arc::clone(&job.write), job.lost_leaders)));
-            state.window.note_attempt(waiting::now());
+            state.window.note_attempt(runtime::now());
         }
         let is_full = state.window.is_full(state.session.sent());
 
         let upkeep =
-            state.session.last_finished().filter(|_| state.upkeep.take_due(waiting::now()));
+            state.session.last_finished().filter(|_| state.upkeep.take_due(runtime::now()));
         if upkeep.is_some() {
             state.upkeep_token = Some(*token);
         }
@@ -523,7 +513,7 @@ impl Proposer {
             // Settling comes before waking the writers. Otherwise each would wake up only to wait
             // for the same entries.
             let is_over = |first: &mut Settling| {
-                self.has_applied(first.index) || waiting::now() >= first.deadline
+                self.has_applied(first.index) || runtime::now() >= first.deadline
             };
             if let Some(Settling { finished, sequence, index, .. }) = settling.take_if(is_over) {
                 self.look_for_backlog();
@@ -539,7 +529,7 @@ impl Proposer {
                     finished: std::mem::take(&mut state.finished),
                     sequence: state.last_finished(),
                     index: state.last_index,
-                    deadline: waiting::now() + APPLY_WAIT,
+                    deadline: runtime::now() + APPLY_WAIT,
                 });
             } else if settling.is_none() && state.is_stopped && state.jobs.is_empty() {
                 return;
@@ -574,7 +564,7 @@ impl Proposer {
     fn sleep(&self, mut state: MutexGuard<'_, State>, settling: Option<&Settling>) {
         // A new write need not wake this thread, because it times out later than the first job.
         let mut left = self.time_left(&state).max(RETRY_PAUSE);
-        let until = |time: Instant| time.saturating_duration_since(waiting::now());
+        let until = |time: Instant| time.saturating_duration_since(runtime::now());
         match state.next_attempt() {
             Next::Now(_) => return,
             Next::At(due) => {
@@ -627,7 +617,7 @@ impl Proposer {
         // This time counts from the submission, and not from the last reply. Otherwise each queued
         // write would wait for a whole timeout of its own, one after another.
         let submitted = lock(&self.queue.state).jobs.front().map(|job| job.submitted);
-        let waited = submitted.map_or(Duration::ZERO, waiting::since);
+        let waited = submitted.map_or(Duration::ZERO, runtime::since);
         let lacks_machine = setback == Setback::NoMachine && !has_stopped;
 
         // A setback is lasting if repeating the attempt is not expected to help.
@@ -640,7 +630,7 @@ impl Proposer {
             _ => !refusal.is_transient(),
         };
         if !is_lasting && matches!(setback, Setback::Failed(_) | Setback::NoMachine) {
-            waiting::sleep(RETRY_PAUSE);
+            runtime::sleep(RETRY_PAUSE);
         }
 
         let error = if lacks_machine {
@@ -686,7 +676,7 @@ impl Proposer {
                 has_put && job.write.size() >= refused.size()
             }
             (Error::Command(CommandError::NoMachine), Action::Command(_)) => {
-                waiting::since(job.submitted) >= self.timeout / 2
+                runtime::since(job.submitted) >= self.timeout / 2
             }
             _ => false,
         };
@@ -701,7 +691,7 @@ impl Proposer {
     /// `error` if they have timed out.
     fn give_up(&self, mut state: MutexGuard<'_, State>, error: &Error) {
         if !state.jobs.is_empty() && self.time_left(&state) <= RETRY_PAUSE {
-            state.last_timeout = Some((waiting::now(), error.clone()));
+            state.last_timeout = Some((runtime::now(), error.clone()));
         }
 
         for _ in 0..state.session.give_up() {
@@ -721,7 +711,7 @@ impl State {
         } else if self.last_finished() < self.last_spared {
             room.end = room.end.min(SUSPECTS_MAX);
         }
-        self.window.next(room, self.session.attempts_in_flight(), waiting::now)
+        self.window.next(room, self.session.attempts_in_flight(), runtime::now)
     }
 
     /// Returns whether the proposer's thread has an attempt to start or to repeat.
@@ -736,7 +726,7 @@ impl State {
     /// Returns for how long the first job has waited without any reply from the group.
     fn waited(&self) -> Duration {
         let since = self.jobs.front().map(|job| job.submitted.max(self.last_reply));
-        since.map_or(Duration::ZERO, waiting::since)
+        since.map_or(Duration::ZERO, runtime::since)
     }
 
     /// Counts a lost leader against the writes that it had, before they are proposed again.
@@ -796,7 +786,7 @@ impl State {
 
         if let Ok(reply) = &outcome {
             self.last_index = self.last_index.max(reply.index);
-            self.last_reply = waiting::now();
+            self.last_reply = runtime::now();
             self.upkeep.note_reply(reply.detail.len());
         }
         self.finished.push((job, outcome));

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sha2::{Digest, Sha256};
+use strandline_disk::runtime::{Runtime, Wait};
 use strandline_engine::{Engine, Entry, EntryKind, GroupId, Index, KeyspaceId, View};
 use strandline_node::{NodeId, Refusal};
 
@@ -23,7 +24,6 @@ use crate::commit::{Action, Reads, Write, lock};
 use crate::keys::layout::Deadline;
 use crate::keys::overlay::Layered;
 use crate::state::listeners::Listeners;
-use crate::state::waiting::Wait;
 use crate::writer::key_lock::Reach;
 use crate::writer::role::{Appended, Role};
 use crate::writer::{Footprint, Obstacle, Order, Writer};
@@ -169,7 +169,7 @@ impl Role for ReplicatedLog {
         }))
     }
 
-    fn wall_ms(&self) -> u64 {
+    fn wall_ms(&self, _: &Runtime) -> u64 {
         self.host().now_ms()
     }
 

@@ -292,6 +292,11 @@ impl Audit {
         sequence: u64,
         outcome: &Result<Reply>,
     ) {
+        // The store of a dead process still collects its outcomes when it is dropped.
+        if self.ended.contains(&process) {
+            return;
+        }
+
         // A write can time out before it is proposed.
         let Some(&id) = self.ids.get(&(process, sequence)) else { return };
         self.writes[id].error = outcome.as_ref().err().cloned();

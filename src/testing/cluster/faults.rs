@@ -67,7 +67,7 @@ pub(super) enum Ambush {
     InCall,
 }
 
-/// The thread that has made a request.
+/// The thread that has made a request, or on whose behalf a job has made it.
 #[derive(Clone, Copy)]
 pub(super) struct Caller {
     pub duty: Duty,
@@ -204,6 +204,14 @@ pub(super) fn stall(world: &mut World, id: ReplicaId, has_read: bool) -> Option<
     report(world, |report| report.stalls += 1);
     note(world, format_args!("a thread of node {id} stalls for {} ms", duration / MILLISECOND));
     Some(duration)
+}
+
+/// Returns for how long a job of the store that could continue has to wait for a thread, if it does.
+pub(super) fn delay_of_job(world: &mut World) -> Option<u64> {
+    if happens(world, FaultClass::Pauses, 5) {
+        return Some(between(world, 20, 200));
+    }
+    world.random.chance(200).then(|| between(world, 0, 1))
 }
 
 /// Returns for how long the program of a deposed leader is not told so, if the news is late.

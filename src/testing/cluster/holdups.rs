@@ -26,6 +26,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use event_listener::Event;
+use strandline_disk::runtime::{block_on, sleep};
 use strandline_disk::simulated::Random;
 use strandline_simulation::scheduler::Scheduler;
 use strandline_simulation::world::swarm::{FaultClass, Swarm};
@@ -34,7 +35,6 @@ use strandline_simulation::world::violation::{Checker, Violation};
 use super::audit::ProcessId;
 use super::program::Run;
 use crate::commit::lock;
-use crate::state::waiting::{block_on, sleep};
 use crate::{Error, Result};
 
 /// One first call in this many is held up at each place.

@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use event_listener::Event;
+use strandline_disk::runtime::Wait;
 use strandline_engine as engine;
 use strandline_engine::{Index, View};
 use strandline_replication::group::{
@@ -30,7 +31,6 @@ use super::program::Run;
 use crate::commit::lock;
 use crate::roles::replica::format::Reply;
 use crate::roles::replica::host::{CheckReply, Host, RealHost, window_size_for};
-use crate::state::waiting::Wait;
 use crate::{Error, Leadership, Result};
 
 /// The pause before a read that met an election is repeated.
@@ -350,6 +350,10 @@ impl Host for SimulatedHost {
 
     fn observe_outdated(&self, error: &Error) {
         lock(&self.run.audit).record_outdated(self.process, error);
+    }
+
+    fn observes_runs(&self) -> bool {
+        true
     }
 
     fn observe_run(&self, command: &[u8], detail: Vec<u8>, proof: Vec<u8>) {

@@ -10,6 +10,7 @@
 //! | `process` | what the program gets from the test: its store, tasks, time and random numbers |
 //! | `holdups` | stops the program's threads inside the calls of the store |
 //! | `host` | connects a store to its simulated replica |
+//! | `runtime` | runs the jobs of a store as simulated threads |
 //! | `audit` | compares what the callers are told with what the replicas apply |
 //! | `history`, `report` | the events that a failure prints, and their counts |
 //! | `types` | shows commands and replies in the history |
@@ -24,6 +25,7 @@ mod operator;
 mod process;
 mod program;
 mod report;
+mod runtime;
 mod scenario;
 mod speculation;
 mod types;
@@ -147,7 +149,7 @@ const OUTAGES: [FaultClass; 5] = {
 ///
 /// Commands, writes, reads, transactions and feeds work, blocking or async. Each client and each
 /// task has a thread, of which one runs at a time. Backups, ingestions and the administration of
-/// the [group](Db::group) return an error. Expired keys are hidden, but not deleted.
+/// the [group](Db::group) return an error.
 ///
 /// Wait only for the store, for the [`Process`], and for async channels and locks between its
 /// tasks. Hold no blocking lock meanwhile. Other threads and async runtimes are not simulated. A

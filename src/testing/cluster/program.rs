@@ -13,18 +13,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use strandline_disk::runtime::{Purpose, block_on, sleep};
 use strandline_engine::Read;
-use strandline_simulation::scheduler::{Scheduler, Thread};
+use strandline_simulation::scheduler::Scheduler;
 use strandline_simulation::world::time::MILLISECOND;
 use strandline_simulation::world::violation::{CheckResult, Checker, Violation};
 
 use super::audit::Audit;
 use super::host::SimulatedHost;
 use super::process::{Client, Process};
+use super::runtime::ProcessRuntime;
 use super::types::Types;
 use crate::commit::lock;
 use crate::roles::replica::host::Host;
-use crate::state::waiting::{block_on, sleep};
 use crate::testing::Stop;
 use crate::{Db, Machine, MachineHandle, Options};
 
@@ -172,9 +173,18 @@ impl Run {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Duty {
     Proposer,
+    /// A job of the store.
+    Job(Purpose),
     Client,
     Task,
     Check,
+}
+
+impl Duty {
+    /// Returns whether the thread runs none of the program's code.
+    pub(super) fn is_of_store(self) -> bool {
+        matches!(self, Self::Proposer | Self::Job(_))
+    }
 }
 
 /// How far the program of one process has got.
@@ -183,8 +193,6 @@ pub(super) struct Progress {
     /// The clients that have made a successful call after the faults, and have then stopped.
     pub finished_clients: usize,
     pub last_error: Option<String>,
-    /// The threads that the event loop has yet to take over.
-    pub spawned: Vec<(Duty, Thread)>,
     /// Whether a start has failed, and the event loop has yet to kill its tasks.
     pub has_failed_start: bool,
     /// Whether the tasks have been killed for good, so that no new one may start.
@@ -203,6 +211,7 @@ pub(super) struct Instance {
     pub version: usize,
     pub db: Db,
     pub host: Arc<SimulatedHost>,
+    pub runtime: Arc<ProcessRuntime>,
     pub progress: Arc<Mutex<Progress>>,
 }
 
@@ -243,8 +252,7 @@ impl Instance {
         if duty == Duty::Task && lock(&self.progress).refuses_tasks {
             return;
         }
-        let thread = self.run.scheduler.spawn(body);
-        lock(&self.progress).spawned.push((duty, thread));
+        self.runtime.start(duty, body);
     }
 
     fn start(&self) -> Option<Memory> {

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use strandline_disk::Disk;
+use strandline_disk::runtime::{Purpose, Runtime};
 use strandline_engine::{MemoryBudget, Range, Read, View};
 use strandline_replication::group::{Effects, Input, NodeId};
 use strandline_replication::{self as replication, Outcome, ReplicaId, Role};
@@ -33,6 +34,7 @@ use super::host::{Reader, Request, SimulatedHost};
 use super::operator::{self, Operator, Work};
 use super::program::{CLIENTS_PER_NODE, Duty, Instance, Program, Run};
 use super::report::Report;
+use super::runtime::ProcessRuntime;
 use crate::commit::lock;
 use crate::roles::replica::ReplicatedLog;
 use crate::roles::replica::handler::{HandlerState, RequestHandler};
@@ -74,7 +76,7 @@ pub(super) struct Simulated {
 /// Runs one seed, and prints its events if `is_printed`.
 pub(super) fn simulate(program: Arc<Program>, swarm: &Swarm, is_printed: bool) -> Simulated {
     let scheduler = Scheduler::new(swarm.stream("program"));
-    let _entered = scheduler.enter();
+    let _entered = (scheduler.enter(), ProcessRuntime::new(scheduler.clone()).handle().enter());
     let audit = Audit::new(History::new(scheduler.clone(), is_printed));
     let run = Arc::new(Run::new(program, scheduler, audit));
 
@@ -136,6 +138,8 @@ pub(super) struct Process {
     instance: Option<Instance>,
     workers: Vec<Worker>,
     readers: BTreeMap<u64, Reader>,
+    /// The thread that has last left a part of its call to a job.
+    delegator: Option<Caller>,
     /// Whether changes of the leader are kept from the program until [`Event::LateNews`].
     awaits_news: bool,
     /// Whether the next proposal is refused, so that the proposer gives up an uncertain write.
@@ -177,7 +181,7 @@ impl Process {
     fn can_run(&self, worker: &Worker, now: Time) -> bool {
         // A thread that blocked on a lock would stop the whole simulation.
         let may_block = || {
-            let is_exempt = worker.may_hold_lock || worker.duty == Duty::Proposer;
+            let is_exempt = worker.may_hold_lock || worker.duty.is_of_store();
             !is_exempt && self.workers.iter().any(|other| other.may_hold_lock)
         };
         worker.held_until <= now && worker.thread.is_woken() && !may_block()
@@ -185,12 +189,9 @@ impl Process {
 
     /// Takes over the new threads, and forgets those that have ended.
     fn update_threads(&mut self) {
-        let mut progress = lock(&self.instance().progress);
-        let spawned = std::mem::take(&mut progress.spawned);
-        let has_failed_start = std::mem::take(&mut progress.has_failed_start);
-        drop(progress);
-
-        for (duty, thread) in spawned {
+        let has_failed_start =
+            std::mem::take(&mut lock(&self.instance().progress).has_failed_start);
+        for (duty, thread) in self.instance().runtime.take_spawned() {
             self.add_thread(duty, thread);
         }
         self.workers.retain(|worker| !worker.thread.has_ended());
@@ -213,13 +214,22 @@ impl Process {
     /// Takes the requests of the thread that has just run.
     fn take_requests(&mut self, position: usize) -> Vec<(Caller, Request)> {
         let requests = self.host().take_requests();
+        let has_delegated = self.instance().runtime.take_delegated();
         let worker = &mut self.workers[position];
+        let is_delegate = worker.duty == Duty::Job(Purpose::Call);
         let with_caller = |request| {
             let caller = Caller { duty: worker.duty, has_read: worker.has_read };
             worker.has_read = matches!(request, Request::Read(_));
-            (caller, request)
+            (self.delegator.take_if(|_| is_delegate).unwrap_or(caller), request)
         };
-        requests.into_iter().map(with_caller).collect()
+        let requests = requests.into_iter().map(with_caller).collect();
+
+        // The faults aim at an async write as they do at a blocking one.
+        if has_delegated && !worker.duty.is_of_store() {
+            let has_read = std::mem::take(&mut worker.has_read);
+            self.delegator = Some(Caller { duty: worker.duty, has_read });
+        }
+        requests
     }
 
     /// Lets the thread that may hold a lock of the program run up to its next wait, so that the
@@ -253,17 +263,20 @@ impl Drop for Process {
         self.end_holdup();
 
         // The program's destructors still run, and must not reach the store of a dead process.
-        if let Some(instance) = &self.instance {
+        if let Some(instance) = self.instance.take() {
+            let _entered = instance.runtime.handle().enter();
             let _ = instance.db.store().lifecycle().close();
             lock(&instance.run.audit).record_end(self.id);
             drop(instance.host.take_requests());
 
             // The service and the new threads refer to the progress, so they would never be freed.
-            let mut progress = lock(&instance.progress);
-            progress.refuses_tasks = true;
-            let owned = (progress.memory.take(), std::mem::take(&mut progress.spawned));
-            drop(progress);
-            drop(owned);
+            instance.runtime.end();
+            let memory = lock(&instance.progress).memory.take();
+            drop(memory);
+
+            // The store goes last, when none of its jobs is in the middle of a slice.
+            self.workers.clear();
+            drop(instance);
         }
     }
 }
@@ -328,6 +341,7 @@ impl Scenario for Cluster {
             instance: None,
             workers: Vec::new(),
             readers: BTreeMap::new(),
+            delegator: None,
             awaits_news: false,
             refuses_retry: false,
         };
@@ -340,18 +354,18 @@ impl Scenario for Cluster {
         if world.nodes[&id].lifetime > 1 {
             note(world, format_args!("node {id} restarts"));
         }
-        let (db, host, proposer) = open_store(world, id);
-
         let run = Arc::clone(&world.state.run);
-        let scheduler = run.scheduler.clone();
+        let runtime = ProcessRuntime::new(run.scheduler.clone());
+        let (db, host, proposer) = open_store(world, id, runtime.handle());
+
         let version = world.state.operator.version_of(id);
         let process = process(world, id);
         lock(&run.audit).record_start(process.id, version, run.program.versions[version].types);
 
-        let instance = Instance { run, version, db, host, progress: Arc::default() };
+        let instance = Instance { run, version, db, host, runtime, progress: Arc::default() };
         process.instance = Some(instance.clone());
-        process.add_thread(Duty::Proposer, scheduler.spawn(move || proposer.run()));
-        process.add_thread(Duty::Client, scheduler.spawn(move || instance.serve()));
+        instance.spawn(Duty::Proposer, move || proposer.run());
+        process.instance().spawn(Duty::Client, move || instance.serve());
         Ok(())
     }
 
@@ -482,7 +496,11 @@ fn adopt_options(program: &Options, replica: &mut replication::Options) {
     }
 }
 
-fn open_store(world: &mut World, id: ReplicaId) -> (Db, Arc<SimulatedHost>, Arc<Proposer>) {
+fn open_store(
+    world: &mut World,
+    id: ReplicaId,
+    runtime: Runtime,
+) -> (Db, Arc<SimulatedHost>, Arc<Proposer>) {
     let timeout = Duration::from_millis(world.pick(&TIMEOUTS_MS));
     let node = &world.nodes[&id];
     let process = world.process(id).expect("the node runs");
@@ -500,11 +518,11 @@ fn open_store(world: &mut World, id: ReplicaId) -> (Db, Arc<SimulatedHost>, Arc<
     let proposer = Proposer::new(host.clone(), timeout);
     let log = ReplicatedLog::new(Arc::clone(&proposer), Arc::clone(&process.program.handler));
     let mut options = world.state.run.program.options.clone();
-    options.engine.background = false;
+    options.runtime = runtime;
 
     let engine = process.engine().clone();
     let db = Db::open_as(Arc::new(log), engine, node.disk.mount(), Path::new(DIR), &options);
-    (db.expect("it starts no threads"), host, proposer)
+    (db.expect("a simulated job always starts"), host, proposer)
 }
 
 fn run_for(world: &mut World, duration: u64) -> CheckResult {
@@ -541,7 +559,8 @@ fn run_until(world: &mut World, end: Time) -> CheckResult {
 fn can_run(world: &World, id: ReplicaId) -> bool {
     let Some(process) = world.process(id) else { return false };
     let own = &process.program;
-    own.workers.iter().any(|worker| own.can_run(worker, world.queue.now()))
+    own.instance().runtime.has_spawned()
+        || own.workers.iter().any(|worker| own.can_run(worker, world.queue.now()))
 }
 
 /// Lets each thread of a node that can continue do so, unless it stalls.
@@ -556,10 +575,13 @@ fn run_threads(world: &mut World, id: ReplicaId) -> CheckResult {
         }
 
         let has_read = worker.has_read;
-        if worker.duty != Duty::Proposer
-            && !worker.may_hold_lock
-            && let Some(duration) = faults::stall(world, id, has_read)
-        {
+        let delay = match worker.duty {
+            Duty::Job(_) => faults::delay_of_job(world),
+            Duty::Proposer => None,
+            _ if worker.may_hold_lock => None,
+            _ => faults::stall(world, id, has_read),
+        };
+        if let Some(duration) = delay {
             process(world, id).workers[position].held_until = now.after(duration);
             world.queue.after(duration, Event::Alarm);
             continue;
@@ -722,11 +744,10 @@ fn check_program(world: &mut World) -> CheckResult {
     let result = Arc::clone(&verdict);
     let process = process(world, world.running()[0]);
     let Instance { run, db, .. } = process.instance().clone();
-    let thread = run.scheduler.clone().spawn(move || {
+    process.instance().spawn(Duty::Check, move || {
         let checked = (run.program.check)(&db, &lock(&run.notes), &nodes);
         *lock(&result) = Some(checked);
     });
-    process.add_thread(Duty::Check, thread);
 
     wait_for(world, |_| lock(&verdict).as_ref().map(drop).ok_or(unfinished.clone()))?;
     let checked = lock(&verdict).take().expect("the check has returned");

@@ -27,7 +27,6 @@ use strandline_engine::{Entry, EntryKind, Erasure, GroupId, Index, OpKind, Table
 
 use super::feeds::SkipEmpty;
 use super::{abandoned, purge};
-use crate::state::waiting;
 use crate::store::Store;
 use crate::writer::Writer;
 use crate::writer::backlog::sweep::expiring_keyspaces;
@@ -68,7 +67,7 @@ impl<'a> Call<'a> {
             match self.store.erasure_turn().try_lock() {
                 Ok(turn) => return Ok(turn),
                 Err(TryLockError::Poisoned(turn)) => return Ok(turn.into_inner()),
-                Err(TryLockError::WouldBlock) => waiting::sleep(PAUSE),
+                Err(TryLockError::WouldBlock) => self.store.runtime().sleep(PAUSE),
             }
             self.store.lifecycle().check()?;
             self.cancel.check()?;
@@ -112,15 +111,15 @@ impl<'a> Call<'a> {
 
     /// Calls `obstacle` until it finds none. Fails with the last one if that takes too long.
     fn wait_for(&self, mut obstacle: impl FnMut() -> Result<Option<Error>>) -> Result<()> {
-        // Under a crash test nothing happens in the background, and the real clock is not used.
-        let patience =
-            if self.store.simulated_disk().is_some() { Duration::ZERO } else { PATIENCE };
-        let began = waiting::now();
+        let runtime = self.store.runtime();
+        let began = runtime.now();
         while let Some(error) = obstacle()? {
-            if waiting::since(began) >= patience {
+            let waited = runtime.since(began);
+            if waited >= PATIENCE {
                 return Err(error);
             }
-            waiting::sleep(PAUSE);
+            // Looking for an obstacle reads the disk, so a lasting one is looked for less often.
+            runtime.sleep(PAUSE.max(waited / 4));
             self.store.lifecycle().check()?;
             self.cancel.check()?;
         }

@@ -20,7 +20,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use strandline_disk::canary;
-use strandline_disk::pool::{Job, JobClass, Next};
+use strandline_disk::pool::{JobClass, Next};
+use strandline_disk::runtime::Job;
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read};
 
@@ -57,7 +58,7 @@ const CONFLICTS_MAX: usize = 1000;
 pub(crate) fn start(writer: &Arc<Writer>, is_resting: Arc<AtomicBool>) -> Result<Job> {
     let weak = Arc::downgrade(writer);
     let slice = move || weak.upgrade().map_or(Next::WhenWoken, |writer| run(&writer, &is_resting));
-    let job = Job::new(JobClass::Commit, slice)?;
+    let job = writer.runtime().upkeep(JobClass::Commit, slice)?;
     let view = writer.engine().view();
     let has_work = !expiring_keyspaces(&view).is_empty() || !abandoned::list(&view).is_empty();
     if has_work || writer.role().is_replicated() {
@@ -140,25 +141,36 @@ pub(crate) fn step(writer: &Writer, now_ms: u64) -> (Next, Result<()>) {
 
     let mut next = Next::After(INTERVAL);
     let mut outcome = Ok(());
-    for (keyspace, layout) in &keyspaces {
+    let mut unfinished = Vec::new();
+    let mut unfinished_size = 0;
+    for (position, (keyspace, layout)) in keyspaces.iter().enumerate() {
         let (snapshot, sequence) = writer.begin_visible();
         let mut resume_at = writer.sweep().resume_at.remove(keyspace);
         let planned = plan(writer, &snapshot, *keyspace, layout, now_ms, &mut resume_at);
         let appended = planned.and_then(|planned| {
             writer.sweep().resume_at.extend(resume_at.map(|start| (*keyspace, start)));
+            unfinished_size += planned.1.encoded().len();
             append(writer, &snapshot, sequence, planned, OnConflict::FailAtOnce)
         });
         writer.end_transaction(sequence);
 
         // Closing the store waits for the job, which therefore never waits for other nodes.
         match appended {
-            Ok(Some(appended @ Appended::Local(..))) => match writer.finish(appended) {
-                Ok(_) => next = Next::Now,
-                Err(error) => outcome = outcome.and(Err(error)),
-            },
+            Ok(Some(appended @ Appended::Local(..))) => unfinished.push(appended),
             Ok(Some(_)) => next = Next::After(PAUSE),
             Ok(None) => {}
             Err(error) => outcome = outcome.and(Err(error)),
+        }
+
+        // The small deletions of many keyspaces share one sync.
+        if unfinished_size >= STEP_SIZE || position + 1 == keyspaces.len() {
+            unfinished_size = 0;
+            for appended in unfinished.drain(..) {
+                match writer.finish(appended) {
+                    Ok(_) => next = Next::Now,
+                    Err(error) => outcome = outcome.and(Err(error)),
+                }
+            }
         }
     }
 
@@ -359,6 +371,25 @@ mod tests {
         sessions.put_with_ttl("renewed", "", 10 * TTL).unwrap();
         assert_eq!(rows_after_step(deadline + 1000), 2);
         assert_eq!(rows_after_step(deadline + 10 * TTL.as_millis() as u64), 0);
+    }
+
+    #[test]
+    fn the_keys_of_many_keyspaces_expire_with_a_few_syncs() {
+        let disk = SimulatedDisk::new(1);
+        let test_disk = TestDisk::new(Arc::clone(&disk));
+        let db = test_disk.open("/db").unwrap();
+        for number in 0..100 {
+            let sessions: Keyspace = db.expiring_keyspace(&number.to_string()).unwrap();
+            sessions.put_with_ttl("key", "", TTL).unwrap();
+        }
+
+        let mut feed = db.changes(db.position()).unwrap();
+        let writes = disk.counters().durable_writes;
+        disk.advance_clock(2 * TTL);
+        test_disk.advance_clock(Duration::ZERO).unwrap();
+        let writes = disk.counters().durable_writes - writes;
+        assert!(writes < 20, "{writes} writes");
+        assert_eq!(std::iter::from_fn(|| feed.try_next().unwrap()).count(), 100);
     }
 
     #[test]

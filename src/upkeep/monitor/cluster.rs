@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use strandline_disk::runtime;
 use strandline_engine::monitoring::{CERTIFICATE_DAYS_MIN, LAG_BYTES_MAX};
 use strandline_node::cluster::Health;
 use strandline_node::{MemberRole, Node, NodeId, PeerStatus, Status, TICK};
 
 use crate::roles::replica::ReplicatedLog;
 use crate::roles::replica::host::RealHost;
-use crate::state::waiting;
 use crate::{Error, Problem, ProblemKind, Severity};
 
 /// An election ends well within this time.
@@ -73,7 +73,7 @@ impl ClusterExaminer {
             return None;
         }
 
-        let lasted = waiting::since(*self.leaderless_since.get_or_insert_with(waiting::now));
+        let lasted = runtime::since(*self.leaderless_since.get_or_insert_with(runtime::now));
         let severity = if lasted < ELECTION_MAX { Severity::Warning } else { Severity::Critical };
         let description = "this node knows no leader, so reads and writes wait";
         let remedy = "If this lasts, start the nodes that are down, and check the network. If a \
@@ -150,7 +150,10 @@ fn of_histories(own: &Node) -> impl Iterator<Item = Problem> {
 }
 
 fn of_certificates(own: &Node) -> Option<Problem> {
-    let left = own.certificate_expiry()?.duration_since(SystemTime::now()).unwrap_or_default();
+    let left = own
+        .certificate_expiry()?
+        .duration_since(SystemTime::UNIX_EPOCH + runtime::since_epoch())
+        .unwrap_or_default();
     let days = left.as_secs() / DAY.as_secs();
     (days.cast_signed() < CERTIFICATE_DAYS_MIN).then(|| {
         let severity = if left.is_zero() { Severity::Critical } else { Severity::Warning };

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::time::{Duration, Instant};
 
 use crossbeam_utils::CachePadded;
+use strandline_disk::runtime::Runtime;
 use strandline_disk::sync::lock;
 use strandline_wal::Histogram;
 
@@ -38,6 +39,7 @@ thread_local! {
 
 #[derive(Default)]
 pub(crate) struct Commits {
+    runtime: Runtime,
     committed: [CachePadded<AtomicU64>; COPIES],
     /// The commits that were timed in this second.
     samples: CachePadded<AtomicU32>,
@@ -77,6 +79,10 @@ pub(crate) enum Timer {
 }
 
 impl Commits {
+    pub(super) fn new(runtime: Runtime) -> Self {
+        Self { runtime, ..Self::default() }
+    }
+
     #[inline]
     pub(super) fn begin(&self, is_empty: bool) -> Timer {
         let random = RANDOM.get().wrapping_mul(MULTIPLIER).wrapping_add(INCREMENT);
@@ -89,7 +95,7 @@ impl Commits {
             Timer::Untimed
         } else {
             self.samples.fetch_add(1, Relaxed);
-            Timer::Timed { began: Instant::now(), weight: 1 << steps }
+            Timer::Timed { began: self.runtime.now(), weight: 1 << steps }
         }
     }
 
@@ -99,7 +105,7 @@ impl Commits {
             (Ok(_), Timer::Empty) => return,
             (Ok(_), Timer::Untimed) => &self.committed[own_copy()],
             (Ok(_), Timer::Timed { began, weight }) => {
-                self.record(began.elapsed(), weight);
+                self.record(self.runtime.since(began), weight);
                 &self.committed[own_copy()]
             }
             (Err(Error::Conflict), _) => &self.conflicts,

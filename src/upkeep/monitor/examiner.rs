@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use strandline_disk::{Disk, blocking};
+use strandline_disk::{Disk, blocking, runtime};
 use strandline_engine::monitoring::{Faults, Histogram, is_low, slow_sync_ms};
 use strandline_engine::{Engine, GroupId, Index};
 
@@ -28,8 +28,7 @@ pub(super) struct Examiner {
     disk: Arc<dyn Disk>,
     /// The directory whose volume the store's reserve measures too.
     dir: PathBuf,
-    /// `None` if the store has no background threads. Nothing then syncs it regularly, and its time
-    /// may be simulated, so it has no trends.
+    /// `None` in a read-only store, which no job examines regularly.
     trends: Option<Trends>,
     #[cfg(feature = "replicated")]
     cluster: super::cluster::ClusterExaminer,
@@ -108,7 +107,7 @@ impl Examiner {
 
     fn of_syncs(&mut self, engine: &Engine, faults: &Faults) -> Option<Problem> {
         let trends = self.trends.as_mut()?;
-        let now = Instant::now();
+        let now = runtime::now();
         let median_us = trends.median_us(&engine.log().stats().sync_micros, now);
 
         let durable = engine.durable();
@@ -134,7 +133,7 @@ impl Examiner {
 
         // The nodes of a cluster compare their clocks with each other instead.
         let trends = self.trends.as_mut().filter(|_| writer.role().is_local())?;
-        let step_ms = trends.step_back_ms(|| writer.wall_ms(), Instant::now)?;
+        let step_ms = trends.step_back_ms(|| writer.wall_ms(), runtime::now)?;
         let description = format!("the clock was set back by {step_ms} ms");
         let remedy = "Check the clock, because keys expire by it.";
         Some(Problem::warning(ProblemKind::ClockWrong, description, remedy))

@@ -27,7 +27,8 @@ use std::time::Duration;
 
 use strandline_disk::Disk;
 use strandline_disk::platform::fork;
-use strandline_disk::pool::{Job, JobClass, Next};
+use strandline_disk::pool::{JobClass, Next};
+use strandline_disk::runtime::Job;
 use strandline_disk::sync::lock;
 use strandline_engine::Index;
 use strandline_engine::monitoring::log_recovery;
@@ -45,7 +46,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// Dropping it stops its job and the backups, which must happen before the writer is dropped.
 pub(crate) struct Monitor {
     shared: Arc<Shared>,
-    /// `None` in a store that is read-only, or that runs without background threads.
+    /// `None` in a store that is read-only.
     job: Option<Arc<Job>>,
     /// The value of `fork::count` when the store was opened.
     forks: u64,
@@ -85,13 +86,13 @@ impl Monitor {
             span.in_scope(|| log_recovery(writer.engine()));
         }
 
-        let has_job = options.engine.background && !options.is_read_only;
+        let has_job = !options.is_read_only;
         let sync_interval = has_job.then_some(options.sync_interval);
         let shared = Arc::new(Shared {
             writer: Arc::downgrade(writer),
             dir: dir.into(),
             is_awake: AtomicBool::new(!has_job),
-            commits: Commits::default(),
+            commits: Commits::new(options.runtime.clone()),
             examiner: Mutex::new(Examiner::new(Arc::clone(disk), dir, sync_interval)),
             logged: Mutex::default(),
             #[cfg(feature = "backup")]
@@ -100,7 +101,8 @@ impl Monitor {
 
         let own = Arc::clone(&shared);
         let mut seen = Seen::default();
-        let job = has_job.then(|| Job::new(JobClass::Commit, move || own.tick(&mut seen)));
+        let job =
+            has_job.then(|| options.runtime.upkeep(JobClass::Commit, move || own.tick(&mut seen)));
         let monitor = Self { shared, job: job.transpose()?.map(Arc::new), forks: fork::count() };
         if writer.role().is_replicated() {
             monitor.wake();
@@ -150,6 +152,7 @@ impl Monitor {
 
     /// Returns the present problems of the store whose writer this is.
     pub(crate) fn problems(&self, writer: &Writer) -> Vec<Problem> {
+        let _entered = writer.runtime().enter();
         #[cfg(feature = "backup")]
         if let Some(backups) = self.backups() {
             backups.probe();

@@ -123,6 +123,13 @@ impl Target {
         Target { objects, prefix: String::new(), url, encryption: None }
     }
 
+    /// Returns a target with the same key, in the directory `dir` on `disk`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn moved_to(&self, disk: Arc<dyn Disk>, dir: &Path) -> Target {
+        Target { encryption: self.encryption.clone(), ..Target::on_disk(disk, dir) }
+    }
+
     /// With a key, encrypts every object that is written, and accepts only objects that were
     /// written with that key under the same name. All backups of one store must have the same key,
     /// or none. Operations on others fail with [`Error::WrongKey`].

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use strandline_disk::pool::{Job, JobClass, Next};
+use strandline_disk::runtime::Runtime;
 
 use super::Outcome;
 
@@ -65,6 +66,11 @@ fn run_within<T: Send + 'static>(
     }
 
     let (sender, receiver) = mpsc::channel();
+    if Runtime::current().is_simulated() {
+        // A simulated disk never blocks, and the operation must use the simulation's clock.
+        return operation(dir, &Caller(sender));
+    }
+
     let own_dir = Arc::<Path>::from(dir);
     let running = Arc::downgrade(&own_dir);
     let mut once = Some((own_dir, Caller(sender), operation));

@@ -10,6 +10,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use strandline_disk::runtime;
 use strandline_disk::sync::lock;
 use strandline_engine::Value;
 
@@ -41,13 +42,13 @@ impl Watch {
 
     /// Returns for how long the target has been silent, if that exceeds the limit.
     pub fn overdue(&self) -> Option<Duration> {
-        lock(&self.0).overdue(Instant::now())
+        lock(&self.0).overdue(runtime::now())
     }
 
     fn during<T>(&self, written_len: usize, request: impl FnOnce() -> T) -> T {
-        lock(&self.0).begin(written_len as u64, Instant::now());
+        lock(&self.0).begin(written_len as u64, runtime::now());
         let answer = request();
-        lock(&self.0).end(written_len as u64, Instant::now());
+        lock(&self.0).end(written_len as u64, runtime::now());
         answer
     }
 }

@@ -43,10 +43,10 @@
 pub(crate) mod tail;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use strandline_disk::runtime::Runtime;
 use strandline_disk::sync::lock;
 use strandline_disk::{Disk, File, OpenMode, canary, finish_removals, flush_names, remove_name};
 use strandline_engine as engine;
@@ -172,7 +172,7 @@ impl Journal {
         dir: &Path,
         engine: &engine::Engine,
         cache: PageCache,
-        is_deterministic: bool,
+        runtime: &Runtime,
     ) -> Result<Self> {
         let found = paths(&*disk, dir)?;
 
@@ -197,13 +197,8 @@ impl Journal {
         disk.sync_dir(dir)?;
 
         // After a power cut, a new file can show the bytes of a deleted one, so each opening needs
-        // its own salt. A crash test takes it from the simulated clock, to be repeatable.
-        let salt = if is_deterministic {
-            crc32fast::hash(&disk.now().as_nanos().to_le_bytes())
-        } else {
-            RandomState::new().hash_one(0) as u32
-        };
-
+        // its own salt.
+        let salt = runtime.random() as u32;
         Ok(Self { disk, dir: dir.into(), cache, salt, pairs: Default::default() })
     }
 
@@ -662,8 +657,7 @@ mod tests {
     const CACHE: PageCache = PageCache(5);
 
     fn open_in(disk: &Arc<SimulatedDisk>, cache: PageCache) -> Result<Db> {
-        let mut options = Db::options().durability(Durability::Memory);
-        options.engine.background = false;
+        let options = crate::fixture::stepped(disk).durability(Durability::Memory);
         Db::open_on(disk.mount(), "/db".as_ref(), &options, |_| cache)
     }
 
@@ -851,8 +845,7 @@ mod tests {
             [Fault::Kill, Fault::Eio].map(|fault| [1, 2, 3].map(|n| (fault, n))).concat()
         {
             let disk = SimulatedDisk::new(part);
-            let mut options = Db::options().durability(Durability::Memory);
-            options.engine.background = false;
+            let mut options = crate::fixture::stepped(&disk).durability(Durability::Memory);
             options.engine.wal.segment_size_min = 4 << 20;
             let db = Db::open_on(disk.mount(), "/db".as_ref(), &options, |_| CACHE).unwrap();
             let value = vec![7; UNCOPIED_LEN_MIN];
@@ -900,8 +893,7 @@ mod tests {
     #[test]
     fn the_files_stay_small_while_writes_outrun_the_disk() {
         let disk = SimulatedDisk::new(1);
-        let mut options = Db::options().durability(Durability::Memory);
-        options.engine.background = false;
+        let mut options = crate::fixture::stepped(&disk).durability(Durability::Memory);
         // With small segments, the WAL would sync whenever it needs another.
         options.engine.wal.segment_size_min = 32 << 20;
         let db = Db::open_on(disk.mount(), "/db".as_ref(), &options, |_| CACHE).unwrap();

@@ -60,10 +60,7 @@ fn open_queue(group: &Group, process: &Process) -> Arc<Queue> {
     while process.submit(b"first").1.wait().is_err() {}
 
     let log = ReplicatedLog::new(Arc::clone(&process.0), Arc::clone(&group.log.handler));
-    let mut options = Options::default();
-    options.engine.background = false;
-    let disk: Arc<dyn strandline_disk::Disk> = SimulatedDisk::new(1);
-    let writer = Writer::new(group.log.db.clone(), Arc::new(log), &disk, &options);
+    let writer = Writer::new(group.log.db.clone(), Arc::new(log), &Options::default());
     Arc::new(Queue::new(Arc::new(writer.unwrap())))
 }
 

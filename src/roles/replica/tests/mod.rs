@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use strandline_disk::SimulatedDisk;
+use strandline_disk::runtime::Wait;
 use strandline_engine as engine;
 use strandline_engine::{Entry, EntryHeader, Index, Read};
 use strandline_node::{Failure, NodeId, Refusal, Waiter};
@@ -24,7 +25,6 @@ use super::proposer::{Proposer, Ticket};
 use crate::commit::command;
 use crate::commit::command::Command;
 use crate::commit::{Action, Write, lock};
-use crate::state::waiting::Wait;
 use crate::{CommandError, Error, Leadership, Result};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -385,9 +385,8 @@ fn a_guessed_time_neither_deletes_a_key_early_nor_shortens_its_life() {
     let group = Group::open(&SimulatedDisk::new(1));
     let process = group.start_process(1);
     let log = super::ReplicatedLog::new(Arc::clone(&process.0), Arc::clone(&group.log.handler));
-    let disk: Arc<dyn strandline_disk::Disk> = SimulatedDisk::new(1);
     let replicated = Arc::new(log);
-    let writer = Writer::new(group.log.db.clone(), replicated, &disk, &Default::default()).unwrap();
+    let writer = Writer::new(group.log.db.clone(), replicated, &Default::default()).unwrap();
     let log = writer.role().replica().unwrap();
     let extend = |seconds| log.time_to_live(Duration::from_secs(seconds)).map(|ttl| ttl.as_secs());
     assert_eq!((confirmed_ms(&writer), extend(5).unwrap()), (HOUR_MS, 5));
