@@ -311,7 +311,9 @@ impl Db {
 
     /// Returns a consistent view of all keyspaces. It includes every acknowledged write.
     pub fn snapshot(&self) -> Snapshot {
-        Snapshot::new(Arc::clone(self.store()), self.store().view())
+        let store = self.store();
+        Snapshot::in_closure(store)
+            .unwrap_or_else(|| Snapshot::new(Arc::clone(store), store.view()))
     }
 
     /// Like [`snapshot`](Db::snapshot), but does not block while a replicated store confirms that
@@ -339,9 +341,11 @@ impl Db {
     /// Runs `body` in a transaction and commits it. After a conflict it runs `body` again, so
     /// `body` should have no other effects.
     ///
-    /// While `body` runs, a plain read of this store on the same thread, such as `db.get`, is a
-    /// read of the transaction. A plain write is refused. Only the reads of a [`Snapshot`] and of
-    /// an iterator that existed before stay outside of the transaction.
+    /// While `body` runs, the commit also validates the plain reads of this store on the same
+    /// thread, such as `db.get`, and the reads of a [`Snapshot`] that is taken there. They see the
+    /// committed state on which the transaction is based. A plain read of a key that `body` has
+    /// written fails with [`Error::UncommittedRead`], and a plain write is refused. A snapshot or an
+    /// iterator that existed before is not validated, and neither are plain reads on other threads.
     ///
     /// The transaction finishes however slow it is and however busy its keys are: when it runs
     /// again, other writes to what it has read wait for it. It may then read writes that are still
@@ -381,7 +385,7 @@ impl Db {
     /// - An async write that waits in this way also delays the later writes of its process, to keep
     ///   their order.
     /// - The call fails with `Conflict` after 32 attempts during which a key that `body` had read
-    ///   expired. To scan many short-lived keys, use a snapshot instead.
+    ///   expired. To scan many short-lived keys, take a snapshot before the call.
     pub fn transact<T, E: From<Error>>(
         &self,
         body: impl FnMut(&mut Transaction) -> Result<T, E>,

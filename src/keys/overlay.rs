@@ -27,7 +27,7 @@ pub(crate) fn key_of(keyspace: KeyspaceId, key: &[u8]) -> Key {
 
 /// Ranges that neither overlap nor touch. Maps the start of each to its end.
 #[derive(Clone, Default)]
-struct RangeSet(Map<Key, Option<Vec<u8>>>);
+pub(crate) struct RangeSet(Map<Key, Option<Vec<u8>>>);
 
 impl RangeSet {
     /// Returns the last range that starts at or before `key`.
@@ -39,7 +39,7 @@ impl RangeSet {
         (*found == keyspace).then(|| Bounds { start: start.to_vec(), end: end.clone() })
     }
 
-    fn covering(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Bounds> {
+    pub(crate) fn covering(&self, keyspace: KeyspaceId, key: &[u8]) -> Option<Bounds> {
         self.preceding(keyspace, key).filter(|range| range.contains(key))
     }
 
@@ -49,7 +49,7 @@ impl RangeSet {
         (*found == keyspace).then(|| Bounds { start: start.to_vec(), end: end.clone() })
     }
 
-    fn insert(&mut self, keyspace: KeyspaceId, mut new: Bounds) {
+    pub(crate) fn insert(&mut self, keyspace: KeyspaceId, mut new: Bounds) {
         if new.is_empty() {
             return;
         }
@@ -118,8 +118,10 @@ impl Overlay {
     }
 
     /// Returns whether a key within `bounds` was written.
-    #[cfg(feature = "replicated")]
     pub(crate) fn touches(&self, keyspace: KeyspaceId, bounds: &Bounds) -> bool {
+        if self.is_empty() || bounds.is_empty() {
+            return false;
+        }
         let later = self.deleted.following(keyspace, &bounds.start);
         later.is_some_and(|later| bounds.ends_after(&later.start))
             || self.deleted.covering(keyspace, &bounds.start).is_some()
@@ -131,7 +133,7 @@ impl Overlay {
         self.skipped.insert(keyspace, bounds);
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.puts.is_empty() && self.skipped.0.is_empty()
     }
 

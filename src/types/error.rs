@@ -31,6 +31,29 @@ pub enum Error {
          in `tx.put`, or make the call before or after it"
     )]
     NestedTransaction,
+    /// A plain read in the closure of [`transact`](crate::Db::transact) has met a key that the
+    /// transaction has written. The store cannot tell whether the reader may see that write.
+    #[error(
+        "a transaction on this thread has written this key and not committed it; read it through \
+         that transaction, as in `tx.get` or `tx.range`, or read a snapshot for the committed value"
+    )]
+    UncommittedRead,
+    /// An iterator or a cursor includes writes of a transaction that have been undone.
+    #[error(
+        "this read includes writes that its transaction has rolled back; start it again, or finish \
+         it before the rollback"
+    )]
+    RolledBack,
+    /// A transaction has read a key with a time to live, and then put it without one. See
+    /// [`Transaction::put`](crate::Transaction::put).
+    #[error(
+        "this put would remove the time to live of a key that the transaction has read in keyspace \
+         {keyspace:?}; call `tx.put_keeping_ttl` to keep it, or `tx.put_without_ttl` to remove it"
+    )]
+    WouldRemoveTtl {
+        /// The name of the keyspace.
+        keyspace: String,
+    },
     /// A command of a `Machine` has failed, and has changed nothing.
     #[error(transparent)]
     Command(#[from] CommandError),

@@ -698,6 +698,13 @@ impl Writer {
         (Layered { view: Arc::new(view), overlay: Overlay::default() }, sequence)
     }
 
+    /// Like [`begin_visible`](Self::begin_visible), but first waits for the pending writes.
+    pub(crate) fn begin_settled(&self) -> Result<(Layered, u64)> {
+        let last = lock(&self.history).last();
+        self.wait_until_visible(last)?;
+        Ok(self.begin_visible())
+    }
+
     /// Like [`begin`](Self::begin), but the snapshot includes the pending writes.
     pub(crate) fn begin_speculative(&self) -> Result<(Layered, u64)> {
         // The history forgets nothing under its lock, which is held until the snapshot is counted.
@@ -708,8 +715,7 @@ impl Writer {
         // If the pending writes cannot be copied, wait until an ordinary snapshot includes them.
         let Some(pending) = history.pending(visible) else {
             drop(history);
-            self.wait_until_visible(last)?;
-            return Ok(self.begin_visible());
+            return self.begin_settled();
         };
         lock(&self.snapshots).begin(last);
         drop(history);

@@ -1100,7 +1100,7 @@ fn add_to_transaction(
     edit: &Edit,
 ) -> strandline::Result<()> {
     with!(keyspace, |keyspace| match edit {
-        Edit::Put(key, value) => tx.put(keyspace, key, value.bytes()),
+        Edit::Put(key, value) => tx.put_without_ttl(keyspace, key, value.bytes()),
         Edit::PutWithTtl(key, value, ttl) => tx.put_with_ttl(keyspace, key, value.bytes(), *ttl),
         Edit::Delete(key) => tx.delete(keyspace, key),
         Edit::DeleteRange(range) => tx.delete_range(keyspace, range.clone()),

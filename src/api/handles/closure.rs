@@ -1,9 +1,13 @@
 //! Makes the closure of `Db::transact` cover what its thread does to the store.
 //!
-//! It is easy to write `db` for `tx` in such a closure. While one runs, its thread therefore
-//! follows these rules:
+//! It is easy to write `db` for `tx` in such a closure. But the thread can also run unrelated code
+//! meanwhile, such as a job that rayon has stolen, and the store cannot tell the two apart. So each
+//! rule has to be safe for both:
 //!
-//! - A plain read of the same store goes through the transaction, so that the commit validates it.
+//! - A plain read of the same store, and a snapshot that is taken there, is a *bystander*. It gets
+//!   only committed data, and the commit validates what it has read.
+//! - A plain read of a key that the transaction has written is refused, because the closure would
+//!   expect the new value, and other code the old one.
 //! - A plain write or a new transaction there is refused, because it would outlive a failure and be
 //!   repeated by a retry.
 //! - `transact` or a command is refused in any store, because it could wait for this thread's key
@@ -16,15 +20,16 @@ use std::cell::{Cell, RefCell};
 use std::ptr;
 use std::sync::Arc;
 
-use super::transaction::{SharedReads, Transaction};
+use super::snapshot::{Base, Snapshot};
+use super::transaction::Transaction;
 use crate::store::Store;
 use crate::{Error, Result};
 
 thread_local! {
     /// The store of the running closure, or null. Every read tests this, so it is kept apart from
-    /// `READS`, whose destructor makes each access slower.
+    /// `BASE`, whose destructor makes each access slower.
     static STORE: Cell<*const Store> = const { Cell::new(ptr::null()) };
-    static READS: RefCell<Option<SharedReads>> = const { RefCell::new(None) };
+    static BASE: RefCell<Option<Base>> = const { RefCell::new(None) };
 }
 
 /// Calls the closure of `transaction`. The outer error is that of beginning the transaction.
@@ -41,36 +46,37 @@ pub(super) fn run<T>(
         }
     }
 
-    let reads = transaction.share_reads()?;
+    let base = transaction.base()?;
     let outer = STORE.replace(Arc::as_ptr(transaction.store()));
     assert!(outer.is_null(), "transactions are not nested");
     let _running = Running;
 
     // This fails only in the destructor of another thread-local value. See `join`.
-    let _ = READS.try_with(|slot| slot.replace(Some(reads)));
+    let _ = BASE.try_with(|slot| slot.replace(Some(base)));
     Ok(closure(transaction))
 }
 
 /// Ends the rules of the running closure.
 pub(crate) fn end_rules() {
     STORE.set(ptr::null());
-    let _ = READS.try_with(RefCell::take);
+    let _ = BASE.try_with(RefCell::take);
 }
 
-/// Returns the transaction through which this thread must read `store`, if there is one.
+/// Returns the snapshot through which this thread must read `store`, if there is one. `is_plain`
+/// says that it is for a read of the latest state.
 #[inline]
-pub(super) fn join(store: &Arc<Store>) -> Option<Box<Transaction>> {
+pub(super) fn join(store: &Arc<Store>, is_plain: bool) -> Option<Box<Snapshot>> {
     #[cold]
-    fn join_running(store: &Arc<Store>) -> Box<Transaction> {
-        // While a thread ends, `READS` may be gone. The read is then refused.
-        let reads = READS.try_with(|slot| slot.borrow().clone()).ok().flatten();
-        Box::new(match reads {
-            Some(reads) => Transaction::joining(store, reads),
-            None => Transaction::of(store, Err(Error::NestedTransaction)),
+    fn join_running(store: &Arc<Store>, is_plain: bool) -> Box<Snapshot> {
+        // While a thread ends, `BASE` may be gone. The read is then refused.
+        let base = BASE.try_with(|slot| slot.borrow().clone()).ok().flatten();
+        Box::new(match base {
+            Some(base) => base.into_snapshot(store, is_plain),
+            None => Snapshot::new(Arc::clone(store), Err(Error::NestedTransaction)),
         })
     }
 
-    is_running_in(store).then(|| join_running(store))
+    is_running_in(store).then(|| join_running(store, is_plain))
 }
 
 #[inline]

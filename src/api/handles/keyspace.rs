@@ -14,7 +14,7 @@ use super::retry::transact;
 use super::schemas::Unrecorded;
 use super::view::Source;
 use crate::commit::binding::Binding;
-use crate::keys::layout::{Deadline, Layout};
+use crate::keys::layout::Layout;
 use crate::keys::range::Bounds;
 use crate::store::Store;
 use crate::upkeep::cleaning::orphans;
@@ -432,12 +432,9 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
             if !is_expected(tx.get(&by_bytes, &key)?) {
                 return Ok(false);
             }
-            let Some(new) = new else { return tx.delete(&by_bytes, &key).map(|()| true) };
-
-            let entry = if self.layout.expires() { tx.view(&by_bytes).entry(&key)? } else { None };
-            match entry.filter(|(deadline, _)| *deadline != Deadline::NEVER) {
-                Some((deadline, _)) => tx.put_until(&by_bytes, &key, new, deadline)?,
-                None => tx.put(&by_bytes, &key, new)?,
+            match new {
+                Some(new) => tx.put_keeping_ttl(&by_bytes, &key, new)?,
+                None => tx.delete(&by_bytes, &key)?,
             }
             Ok(true)
         });

@@ -17,3 +17,4 @@ pub(crate) mod schemas;
 pub(crate) mod snapshot;
 pub(crate) mod transaction;
 pub(crate) mod view;
+mod workspace;

@@ -12,6 +12,10 @@
 //! 3. If it still conflicts, the claim *escalates*. It is announced to the other nodes, so that
 //!    their writes wait too. If the attempts keep reading new keys, it also grows to their whole
 //!    keyspaces.
+//!
+//! A retry is normally *speculative*: it reads the writes that are logged but not committed yet, so
+//! that it can share their fsync. Only the transaction itself may see those. If a closure turns out
+//! to have other readers, it runs again, and its attempts wait for those writes from then on.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -20,7 +24,8 @@ use std::time::{Duration, Instant};
 use strandline_disk::runtime::{Runtime, SPIN_MAX};
 
 use super::closure::{self, refuse_nesting};
-use super::transaction::{OpenSnapshot, Transaction};
+use super::transaction::{Committing, Transaction};
+use super::workspace::Uncommitted;
 use crate::commit::history::{ReadSet, WriteSet};
 use crate::commit::key_locks::{Claim, TIME_LIMIT_MIN};
 use crate::commit::{OnConflict, Write};
@@ -71,9 +76,15 @@ struct Attempts {
     claim: Claim,
     /// The number of attempts, including the first, that have read keys which were not claimed.
     strays: usize,
+    /// Cleared once an attempt [has had outside readers](Transaction::has_outside_readers).
+    may_speculate: bool,
 }
 
 impl Attempts {
+    fn new(began: Instant, time_limit: Duration) -> Self {
+        Self { began, time_limit, claim: Claim::default(), strays: 0, may_speculate: true }
+    }
+
     /// Sets the time limit of the next key lock, after a closure that `took` this long under a time
     /// limit of `granted`. Returns whether that lock expired. `is_held` says whether the thread
     /// still holds the lock. It may not, even if `took < granted`, because the lock was granted
@@ -118,10 +129,10 @@ pub(crate) fn transact<T, E: From<Error>>(
     mut body: impl FnMut(&mut Transaction) -> Result<T, E>,
 ) -> Result<(T, Position), E> {
     refuse_nesting()?;
-    let (output, open, write, attempts) =
+    let (output, committing, write, attempts) =
         first_attempt(store.runtime(), Transaction::new(store), &mut body)?;
-    match store.commit(Arc::clone(&write)) {
-        Err(Error::Conflict) => drop(open),
+    match committing.uncommitted.settle(store.commit(Arc::clone(&write))) {
+        Err(Error::Conflict) => drop(committing.open),
         outcome => return outcome.map(|position| (output, position)).map_err(E::from),
     }
     retry(store, attempts, write, body)
@@ -134,9 +145,10 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
 ) -> Result<(T, Position), E> {
     refuse_nesting()?;
     let transaction = Transaction::new_async(store).await;
-    let (output, open, write, attempts) = first_attempt(store.runtime(), transaction, &mut body)?;
-    match store.commit_async(Arc::clone(&write)).await {
-        Err(Error::Conflict) => drop(open),
+    let (output, committing, write, attempts) =
+        first_attempt(store.runtime(), transaction, &mut body)?;
+    match committing.uncommitted.settle(store.commit_async(Arc::clone(&write)).await) {
+        Err(Error::Conflict) => drop(committing.open),
         outcome => return outcome.map(|position| (output, position)).map_err(E::from),
     }
 
@@ -166,20 +178,21 @@ pub(crate) async fn transact_async<T: Send + 'static, E: From<Error> + Send + 's
     outcome.recv().await.map_err(|_| Error::Unknown)?.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// Runs `body`. Returns its output, its snapshot, the write to commit, and the state for further
-/// attempts. The snapshot must stay open until the write has been validated.
+/// Runs `body`. Returns its output, its transaction, the write to commit, and the state for further
+/// attempts.
 fn first_attempt<T, E: From<Error>>(
     runtime: &Runtime,
     mut transaction: Transaction,
     body: &mut impl FnMut(&mut Transaction) -> Result<T, E>,
-) -> Result<(T, OpenSnapshot, Arc<Write>, Attempts), E> {
+) -> Result<(T, Committing, Arc<Write>, Attempts), E> {
     let began = runtime.now();
     let output = closure::run(&mut transaction, body)??;
 
-    let (open, write) = transaction.into_write(OnConflict::FailAtOnce)?;
+    let may_speculate = !transaction.has_outside_readers();
+    let (committing, write) = transaction.into_write(OnConflict::FailAtOnce)?;
     let time_limit = TIME_LIMIT_MIN.max(2 * runtime.since(began));
-    let attempts = Attempts { began, time_limit, claim: Claim::default(), strays: 0 };
-    Ok((output, open, Arc::new(write), attempts))
+    let attempts = Attempts { may_speculate, ..Attempts::new(began, time_limit) };
+    Ok((output, committing, Arc::new(write), attempts))
 }
 
 /// Repeats a transaction whose `last` attempt has conflicted.
@@ -202,10 +215,11 @@ fn retry<T, E: From<Error>>(
         runtime.spin_until(|| runtime.since(failed) >= OPTIMISTIC_PAUSE);
 
         began = runtime.now();
-        let (output, write, appended) = attempt(store, &writer, &mut body)?;
+        let Attempt { output, write, appended, uncommitted } =
+            attempt(store, &writer, &mut attempts, &mut body)?;
         store.monitor().commits().count_retry();
         let timer = store.monitor().begin_commit(&write);
-        match store.end_commit(timer, writer.finish(appended)) {
+        match uncommitted.settle(store.end_commit(timer, writer.finish(appended))) {
             Err(Error::Conflict) => last = write,
             outcome => {
                 let position = outcome?;
@@ -235,7 +249,8 @@ fn retry<T, E: From<Error>>(
 
         store.monitor().commits().count_retry();
         let began = runtime.now();
-        let (output, write, appended) = attempt(store, &writer, &mut body)?;
+        let Attempt { output, write, appended, uncommitted } =
+            attempt(store, &writer, &mut attempts, &mut body)?;
         overruns += usize::from(attempts.adapt_time_limit(
             runtime.since(began),
             granted,
@@ -249,7 +264,7 @@ fn retry<T, E: From<Error>>(
         kept = (is_announced || matches!(appended, Appended::Conflict { .. })).then_some(key_lock);
         let proposed = runtime.now();
         let timer = store.monitor().begin_commit(&write);
-        match store.end_commit(timer, writer.finish(appended)) {
+        match uncommitted.settle(store.end_commit(timer, writer.finish(appended))) {
             Err(Error::Conflict) => last = write,
             Err(error) => return Err(error.into()),
             Ok(position) => {
@@ -274,25 +289,43 @@ fn retry<T, E: From<Error>>(
     Err(Error::Conflict.into())
 }
 
-/// Runs `body` on top of the *pending* writes, which are logged but not visible yet, and appends
-/// what it has written.
+/// A retry whose write has been passed to the log.
+struct Attempt<T, E> {
+    output: Result<T, E>,
+    write: Arc<Write>,
+    appended: Appended,
+    uncommitted: Uncommitted,
+}
+
+/// Runs `body` on top of all writes that are logged, and appends what it has written.
 fn attempt<T, E>(
     store: &Arc<Store>,
     writer: &Writer,
+    attempts: &mut Attempts,
     body: &mut impl FnMut(&mut Transaction) -> Result<T, E>,
-) -> Result<(Result<T, E>, Arc<Write>, Appended)> {
-    let mut transaction = Transaction::speculative(store);
-    let output = closure::run(&mut transaction, body)?;
+) -> Result<Attempt<T, E>> {
+    let (mut transaction, output) = loop {
+        let mut transaction = if attempts.may_speculate {
+            Transaction::speculative(store)
+        } else {
+            Transaction::of(store, writer.begin_settled())
+        };
+        let output = closure::run(&mut transaction, &mut *body)?;
+        attempts.may_speculate &= !transaction.has_outside_readers();
+        if attempts.may_speculate || !transaction.sees_pending_writes() {
+            break (transaction, output);
+        }
+    };
     if output.is_err() {
         // The error may stem from a pending write that never commits. The reads must therefore be
         // confirmed before the caller sees it.
         transaction.discard_writes();
     }
 
-    let (_open, write) = transaction.into_write(OnConflict::FailAtOnce)?;
+    let (committing, write) = transaction.into_write(OnConflict::FailAtOnce)?;
     let write = Arc::new(write);
     let appended = writer.append(Arc::clone(&write))?;
-    Ok((output, write, appended))
+    Ok(Attempt { output, write, appended, uncommitted: committing.uncommitted })
 }
 
 #[cfg(test)]
@@ -357,9 +390,7 @@ mod tests {
     /// writer.
     #[test]
     fn the_time_limit_grows_for_a_slow_closure_but_not_for_one_that_waits_for_it_to_pass() {
-        let claim = Claim::default();
-        let mut attempts =
-            Attempts { began: Instant::now(), time_limit: TIME_LIMIT_MIN, claim, strays: 0 };
+        let mut attempts = Attempts::new(Instant::now(), TIME_LIMIT_MIN);
         for _ in 0..OVERRUNS_MAX {
             let granted = attempts.time_limit;
             assert!(attempts.adapt_time_limit(granted + Duration::from_millis(1), granted, false));

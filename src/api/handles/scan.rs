@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use strandline_engine::{Direction, KeyspaceId, ScanStep};
 
-use super::transaction::ScanRecorder;
-use crate::keys::layout::{DEADLINE_LEN, Layout, TAG_LEN};
+use super::workspace::ScanRecorder;
+use crate::keys::layout::{DEADLINE_LEN, Deadline, Layout, TAG_LEN};
 use crate::keys::losses::Losses;
 use crate::keys::merge::{Merge, spend};
 use crate::keys::range::Bounds;
@@ -140,7 +140,7 @@ impl Scan {
         if let Some(recorder) = &mut self.recorder
             && step != ScanStep::Paused
         {
-            recorder.record(&mut self.merge, direction, step == ScanStep::Found);
+            recorder.record(&mut self.merge, direction, step == ScanStep::Found)?;
         }
         let (Some(expiry), ScanStep::Found) = (&self.expiry, step) else { return Ok(step) };
 
@@ -157,8 +157,8 @@ impl Scan {
             self.renewed = Some(live.1);
         }
 
-        if let Some(recorder) = &self.recorder {
-            recorder.record_live(key, deadline);
+        if let Some(recorder) = self.recorder.as_ref().filter(|_| deadline != Deadline::NEVER) {
+            recorder.record_live(direction, key, deadline);
         }
         Ok(ScanStep::Found)
     }
@@ -167,7 +167,8 @@ impl Scan {
     #[cold]
     pub(super) fn fail(&mut self, direction: Direction, error: Error) -> Error {
         if let Some(recorder) = &mut self.recorder {
-            recorder.record(&mut self.merge, direction, false);
+            // The program gets the first error.
+            let _ = recorder.record(&mut self.merge, direction, false);
         }
         self.note_error(&error);
         error

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use strandline_engine as engine;
 use strandline_engine::KeyspaceId;
 
+use super::closure;
 use super::view::Source;
+use super::workspace::Bystander;
 use crate::commit::is_internal;
 use crate::keys::layout::Layout;
 use crate::store::Store;
@@ -24,6 +26,9 @@ use crate::{
 /// the snapshot could not be taken, for example because no majority of a replicated store answered,
 /// every read returns that error.
 ///
+/// A snapshot that is taken in the closure of [`Db::transact`] shows the committed state on which
+/// that transaction is based. Its reads count for the transaction, on any thread.
+///
 /// ```
 /// # let dir = tempfile::tempdir()?;
 /// # let db = strandline::Db::open(&dir)?;
@@ -38,6 +43,25 @@ pub struct Snapshot {
     view: Result<Arc<engine::View>>,
     store: Arc<Store>,
     time: ReadTime,
+    /// Set if its reads count for a transaction.
+    bystander: Option<Bystander>,
+}
+
+/// The committed state on which a transaction is based. It has no handle of the store, because
+/// cloning that would write to a counter that all threads share.
+#[derive(Clone)]
+pub(super) struct Base {
+    pub view: Arc<engine::View>,
+    pub time: ReadTime,
+    pub bystander: Bystander,
+}
+
+impl Base {
+    pub(super) fn into_snapshot(self, store: &Arc<Store>, is_plain: bool) -> Snapshot {
+        let Self { view, time, bystander } = self;
+        let bystander = bystander.announced(is_plain);
+        Snapshot { view: Ok(view), store: Arc::clone(store), time, bystander: Some(bystander) }
+    }
 }
 
 impl std::fmt::Debug for Snapshot {
@@ -50,10 +74,18 @@ impl Snapshot {
     pub(crate) fn new(store: Arc<Store>, view: Result<Arc<engine::View>>) -> Self {
         let time = store.read_time(view.as_deref().ok());
         store.lifecycle().show_read();
-        Self { view, time, store }
+        Self { view, time, store, bystander: None }
+    }
+
+    /// Returns the snapshot that the program gets in the closure of a transaction of `store`.
+    pub(crate) fn in_closure(store: &Arc<Store>) -> Option<Self> {
+        closure::join(store, false).map(|snapshot| *snapshot)
     }
 
     pub(crate) async fn new_async(store: &Arc<Store>) -> Self {
+        if let Some(snapshot) = Self::in_closure(store) {
+            return snapshot;
+        }
         let current = store.catch_up_async().await;
         Self::new(Arc::clone(store), current.and_then(|()| Ok(Arc::new(store.engine()?.view()))))
     }
@@ -132,6 +164,24 @@ impl Snapshot {
 
     pub(super) fn time(&self) -> ReadTime {
         self.time
+    }
+
+    pub(super) fn bystander(&self) -> Option<&Bystander> {
+        self.bystander.as_ref()
+    }
+
+    /// Like [`source`](Self::source), for a read of these rows.
+    #[inline]
+    pub(super) fn source_of(
+        &self,
+        keyspace: KeyspaceId,
+        row_keys: &[impl AsRef<[u8]>],
+    ) -> Result<&Arc<engine::View>> {
+        let view = self.source(keyspace)?;
+        if let Some(bystander) = &self.bystander {
+            bystander.record_keys(keyspace, row_keys)?;
+        }
+        Ok(view)
     }
 
     pub(super) fn engine_view(&self) -> Result<&engine::View> {

@@ -1,7 +1,7 @@
 //! Transactions.
 //!
 //! A transaction keeps its writes twice: in a batch for the commit, and in a copy that its next read
-//! moves into a sorted overlay. It also records the keys and ranges that it reads. The
+//! moves into a sorted overlay. Its `workspace` also records the keys and ranges that it reads. The
 //! [`writer`](crate::writer) validates those, and explains why transactions are serializable
 //! and do not starve.
 //!
@@ -11,28 +11,26 @@
 //! transaction, but needs no validation.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use rpds::RedBlackTreeSetSync;
 use strandline_disk::canary;
-use strandline_engine::{self as engine, Direction, KeyspaceId, Op, Read, Wanted};
+use strandline_engine::{KeyspaceId, Read, Wanted};
 
 use super::batch::Edit;
 use super::closure;
+use super::snapshot::Base;
 use super::view::Source;
-use crate::commit::binding::{Binding, Bindings};
+use super::workspace::{Bystander, SavedWrites, ScanRecorder, Uncommitted, Workspace};
+use crate::commit::binding::Binding;
 #[cfg(feature = "typed")]
-use crate::commit::command::Context;
-use crate::commit::command::Obstacle;
+use crate::commit::command::{Context, Obstacle};
 use crate::commit::history::ReadSet;
 use crate::commit::{OnConflict, Reads, Write, lock};
 use crate::keys::layout::Deadline;
 use crate::keys::merge::Merge;
-use crate::keys::overlay::{self, Layered, Overlay};
+use crate::keys::overlay::Layered;
 use crate::keys::range::Bounds;
 #[cfg(feature = "simulation")]
 use crate::roles::replica::proof;
@@ -41,7 +39,7 @@ use crate::store::cold_reads::Lookups;
 use crate::store::expiry::ReadTime;
 use crate::{
     AsKey, AsPrefix, AsValue, Batch, Durability, Error, Iter, KeyRange, KeyType, Keyspace,
-    Position, Readable, Result, Value, ValueType, View,
+    Position, Readable, Result, Snapshot, Value, ValueType, View,
 };
 
 /// The sequence number of a snapshot that the history does not know. No other snapshot has it, so
@@ -58,6 +56,7 @@ const NOT_IN_HISTORY: u64 = u64::MAX;
 ///
 /// - A scan counts as a read of the part of its range that it has passed.
 /// - An iterator includes the transaction's writes so far, but not those made while iterating.
+///   If its range has such writes, it fails with [`Error::RolledBack`] once they are undone.
 /// - Keys expire, and times to live start, by the time at which the transaction began. If a key
 ///   that it has seen expires before the commit, that is a conflict like a deletion.
 /// - A transaction that only reads or only writes never conflicts. A put is also a read if its type
@@ -99,6 +98,7 @@ const NOT_IN_HISTORY: u64 = u64::MAX;
 pub struct Transaction {
     open: Result<OpenSnapshot>,
     workspace: Arc<Mutex<Workspace>>,
+    uncommitted: Uncommitted,
     batch: Batch,
     savepoints: Vec<Savepoint>,
     time: ReadTime,
@@ -106,16 +106,19 @@ pub struct Transaction {
     term: Option<u64>,
 }
 
-/// The writes of a transaction at one moment. The large parts are persistent data structures, which
-/// share their nodes with a copy.
+/// The writes of a transaction at one moment.
 struct Savepoint {
     batch_len: usize,
     batch_size: usize,
-    writes: Overlay,
-    own_deadlines: OwnDeadlines,
+    writes: SavedWrites,
 }
 
-type OwnDeadlines = RedBlackTreeSetSync<(KeyspaceId, Deadline, Vec<u8>)>;
+/// A transaction whose write is on its way into the log.
+pub(super) struct Committing {
+    /// It must stay open until the write has been validated.
+    pub open: OpenSnapshot,
+    pub uncommitted: Uncommitted,
+}
 
 /// A snapshot for which the writer keeps the history of later writes.
 pub(crate) struct OpenSnapshot {
@@ -171,83 +174,6 @@ impl Drop for OpenSnapshot {
     }
 }
 
-/// The state that a transaction shares with the plain reads in the closure of `Db::transact`. It has
-/// no handle of the store, because cloning that would write to a counter that all threads share.
-#[derive(Clone)]
-pub(super) struct SharedReads {
-    snapshot: Layered,
-    is_speculative: bool,
-    workspace: Arc<Mutex<Workspace>>,
-    time: ReadTime,
-}
-
-/// The state that a transaction shares with its iterators.
-#[derive(Default)]
-struct Workspace {
-    /// The overlay of the snapshot, followed by the transaction's own writes except `unindexed`.
-    overlay: Overlay,
-    /// The writes since the last read. Most transactions end with writes that they never read.
-    unindexed: engine::Batch,
-    keys_read: BTreeSet<overlay::Key>,
-    ranges_read: Vec<(KeyspaceId, Bounds)>,
-    /// The bindings of the handles through which it has read.
-    bindings: Bindings,
-    /// The earliest deadline of the live rows that were read.
-    deadline: Option<Deadline>,
-    /// The expiring rows that the transaction has put itself. No other transaction can see them
-    /// expire, so reading them does not set `deadline`.
-    own_deadlines: OwnDeadlines,
-    /// How often `overlay` has returned to a savepoint.
-    rollbacks: u64,
-    /// In a command, the counter by which the leader tells that it does not hang.
-    progress: Option<Arc<AtomicU64>>,
-    /// The worst error so far that another node might not meet. Only a command looks at it.
-    obstacle: Option<Obstacle>,
-}
-
-impl Workspace {
-    fn write(&mut self, op: &Op<'_>) {
-        // The transaction's batch has accepted `op`, so this fails only if `unindexed` is full.
-        if self.unindexed.push(*op).is_err() {
-            self.writes().apply(op);
-        }
-        self.note_progress();
-    }
-
-    /// Returns the overlay with all writes so far.
-    fn writes(&mut self) -> &mut Overlay {
-        for op in std::mem::take(&mut self.unindexed).ops() {
-            self.overlay.apply(&op);
-        }
-        &mut self.overlay
-    }
-
-    fn note_progress(&self) {
-        if let Some(progress) = &self.progress {
-            progress.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    fn note_error(&mut self, error: &Error) {
-        if !matches!(self.obstacle, Some(Obstacle::StorageFault(_))) {
-            self.obstacle = Obstacle::of(error).or(self.obstacle.take());
-        }
-    }
-
-    fn reads(&self) -> ReadSet {
-        let keys = self.keys_read.iter().map(|(id, key)| (*id, Bounds::of_key(key)));
-        ReadSet::new(keys.chain(self.ranges_read.iter().cloned()))
-    }
-
-    fn record_live(&mut self, keyspace: KeyspaceId, row_key: &[u8], deadline: Deadline) {
-        if deadline < self.deadline.unwrap_or(Deadline::NEVER)
-            && !self.own_deadlines.contains(&(keyspace, deadline, row_key.to_vec()))
-        {
-            self.deadline = Some(deadline);
-        }
-    }
-}
-
 impl std::fmt::Debug for Transaction {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_tuple("Transaction").field(&self.batch).finish()
@@ -259,32 +185,52 @@ impl Transaction {
         Self::of(store, closure::check_outside(store).and_then(|()| store.writer()?.begin()))
     }
 
-    pub(super) fn share_reads(&self) -> Result<SharedReads> {
-        let open = self.open()?;
-        Ok(SharedReads {
-            snapshot: open.snapshot.clone(),
-            is_speculative: open.is_speculative,
-            workspace: Arc::clone(&self.workspace),
-            time: self.time,
-        })
+    /// Returns the committed state on which this transaction is based, for its bystanders.
+    pub(super) fn base(&self) -> Result<Base> {
+        let view = Arc::clone(&self.open()?.snapshot.view);
+        let bystander = Bystander::of(&self.workspace, self.sees_pending_writes());
+        Ok(Base { view, time: self.time, bystander })
     }
 
-    /// Returns a transaction whose reads are those of the one that has shared `reads`. It must not
-    /// be written or committed.
-    pub(super) fn joining(store: &Arc<Store>, reads: SharedReads) -> Self {
-        let SharedReads { snapshot, is_speculative, workspace, time } = reads;
-        let mut new = Self { workspace, time, ..Self::of(store, Ok((snapshot, NOT_IN_HISTORY))) };
-        if let Ok(open) = &mut new.open {
-            open.is_speculative = is_speculative;
-        }
-        new
+    /// Returns that state as a snapshot whose reads count for this transaction. If it `is_plain`,
+    /// it refuses the keys that the transaction has written. It is for the Python package.
+    #[doc(hidden)]
+    pub fn bystander(&self, is_plain: bool) -> Result<Snapshot> {
+        Ok(self.base()?.into_snapshot(self.store(), is_plain))
     }
 
     /// Returns a handle for reads of this transaction, which leaves this one free for writes while
     /// they wait. It must not be written or committed. It is for the Python package.
     #[doc(hidden)]
     pub fn reader(&self) -> Result<Self> {
-        Ok(Self::joining(self.store(), self.share_reads()?))
+        let OpenSnapshot { snapshot, is_speculative, store, .. } = self.open()?;
+        let open = OpenSnapshot {
+            snapshot: snapshot.clone(),
+            sequence: NOT_IN_HISTORY,
+            is_speculative: *is_speculative,
+            store: Arc::clone(store),
+        };
+        Ok(Self {
+            open: Ok(open),
+            workspace: Arc::clone(&self.workspace),
+            uncommitted: Uncommitted::new(None),
+            batch: Batch::new(Arc::clone(store)),
+            savepoints: Vec::new(),
+            time: self.time,
+            term: None,
+        })
+    }
+
+    /// Returns whether this transaction has had a reader that must not depend on pending writes: a
+    /// bystander, or an iterator that is still alive and so can outlast the validation.
+    pub(super) fn has_outside_readers(&self) -> bool {
+        /// The fields `workspace` and `uncommitted`.
+        const OWN_REFERENCES: usize = 2;
+        Arc::strong_count(&self.workspace) > OWN_REFERENCES || lock(&self.workspace).has_bystanders
+    }
+
+    pub(super) fn sees_pending_writes(&self) -> bool {
+        self.open.as_ref().is_ok_and(|open| !open.snapshot.overlay.is_empty())
     }
 
     /// Starts a transaction that also reads the writes that are logged but not visible yet.
@@ -308,7 +254,7 @@ impl Transaction {
     /// If `begun` is an error, all calls of the transaction fail with it.
     pub(super) fn of(store: &Arc<Store>, begun: Result<(Layered, u64)>) -> Self {
         let writes = begun.as_ref().map(|(snapshot, _)| snapshot.overlay.clone());
-        let workspace = Workspace { overlay: writes.unwrap_or_default(), ..Workspace::default() };
+        let workspace = Arc::new(Mutex::new(Workspace::on_top_of(writes.unwrap_or_default())));
         let time = store.read_time(begun.as_ref().ok().map(|(snapshot, _)| &*snapshot.view));
 
         let open = begun.map(|(snapshot, sequence)| OpenSnapshot {
@@ -320,7 +266,8 @@ impl Transaction {
         let batch = Batch::new(Arc::clone(store));
         Self {
             open,
-            workspace: Arc::new(workspace.into()),
+            uncommitted: Uncommitted::new(Some(Arc::clone(&workspace))),
+            workspace,
             batch,
             savepoints: Vec::new(),
             time,
@@ -471,8 +418,82 @@ impl Transaction {
         self.view(keyspace).prefix(prefix)
     }
 
-    /// Sets `key` to `value`.
+    /// Sets `key` to `value`. If the transaction has not read the key, this removes any time to live
+    /// that it had, like [`Keyspace::put`].
+    ///
+    /// # Errors
+    ///
+    /// [`Error::WouldRemoveTtl`] if the transaction has read the key, and it has a time to live.
+    /// Call [`put_keeping_ttl`](Self::put_keeping_ttl), [`put_with_ttl`](Self::put_with_ttl) or
+    /// [`put_without_ttl`](Self::put_without_ttl) then.
     pub fn put<K, V: ValueType>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        key: impl AsKey<K>,
+        value: impl AsValue<V>,
+    ) -> Result<()> {
+        let key = key.to_key()?;
+        if keyspace.layout().expires() {
+            self.check_no_ttl_was_read(keyspace, &key)?;
+        }
+        self.write(keyspace, Edit::Put(key, &value.to_value()?, None))
+    }
+
+    fn check_no_ttl_was_read<K, V>(&self, keyspace: &Keyspace<K, V>, key: &[u8]) -> Result<()> {
+        let id = keyspace.id_in(self.store())?;
+        let row_key = keyspace.layout().row_key(key.into());
+        let was_read = lock(&self.workspace).was_read_with_deadlines(id, &row_key);
+        if was_read && self.deadline_of(keyspace, key)?.is_some() {
+            return Err(Error::WouldRemoveTtl { keyspace: keyspace.name().into() });
+        }
+        Ok(())
+    }
+
+    /// Reads the deadline of `key`, if it exists and has one.
+    fn deadline_of<K, V>(&self, keyspace: &Keyspace<K, V>, key: &[u8]) -> Result<Option<Deadline>> {
+        let id = keyspace.id_in(self.store())?;
+        let layout = keyspace.layout();
+        if !layout.expires() {
+            return Ok(None);
+        }
+
+        let row_key = layout.row_key(key.into());
+        let Some(row) = self.row(id, &row_key)? else { return Ok(None) };
+        let live = self.time.live(|| Some(&**self.store()), (id, layout), &row_key, row)?;
+        let deadline = live.map(|(deadline, _)| deadline).filter(|own| *own != Deadline::NEVER);
+        Ok(deadline.inspect(|deadline| self.record_live(id, &row_key, *deadline)))
+    }
+
+    /// Sets `key` to `value`, and keeps the time at which it expires, like `KEEPTTL` in Redis. A key
+    /// that does not exist gets no time to live. In an expiring keyspace, this reads the key.
+    ///
+    /// ```
+    /// # use strandline::Readable;
+    /// # let db = strandline::Db::temporary()?;
+    /// let visits = db.expiring_keyspace::<String, u32>("visits")?;
+    /// visits.put_with_ttl("ada", 0, std::time::Duration::from_secs(3600))?;
+    /// db.transact(|tx| {
+    ///     let count = tx.get(&visits, "ada")?.unwrap_or(0);
+    ///     tx.put_keeping_ttl(&visits, "ada", count + 1)
+    /// })?;
+    /// assert!(visits.expires_at("ada")?.is_some());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn put_keeping_ttl<K, V: ValueType>(
+        &mut self,
+        keyspace: &Keyspace<K, V>,
+        key: impl AsKey<K>,
+        value: impl AsValue<V>,
+    ) -> Result<()> {
+        let deadline = self.deadline_of(keyspace, &key.to_key()?)?;
+        match deadline {
+            Some(deadline) => self.put_until(keyspace, key, value, deadline),
+            None => self.put_without_ttl(keyspace, key, value),
+        }
+    }
+
+    /// Sets `key` to `value`, and removes any time to live, even if the transaction has read the key.
+    pub fn put_without_ttl<K, V: ValueType>(
         &mut self,
         keyspace: &Keyspace<K, V>,
         key: impl AsKey<K>,
@@ -504,7 +525,7 @@ impl Transaction {
         self.put_until(keyspace, key, value, deadline)
     }
 
-    pub(super) fn put_until<K, V: ValueType>(
+    fn put_until<K, V: ValueType>(
         &mut self,
         keyspace: &Keyspace<K, V>,
         key: impl AsKey<K>,
@@ -556,8 +577,7 @@ impl Transaction {
             && let Edit::Put(key, ..) = &edit
         {
             let row_key = keyspace.layout().row_key(key.clone());
-            let read = overlay::key_of(keyspace.id_in(self.store())?, &row_key);
-            lock(&self.workspace).keys_read.insert(read);
+            lock(&self.workspace).record_key(keyspace.id_in(self.store())?, &row_key);
         }
 
         self.batch.add(keyspace, edit, |op| lock(&self.workspace).write(op))
@@ -578,19 +598,18 @@ impl Transaction {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn set_savepoint(&mut self) {
-        let mut workspace = lock(&self.workspace);
         self.savepoints.push(Savepoint {
             batch_len: self.batch.len(),
             batch_size: self.batch.size(),
-            writes: workspace.writes().clone(),
-            own_deadlines: workspace.own_deadlines.clone(),
+            writes: lock(&self.workspace).save(),
         });
     }
 
     /// Undoes the writes since the latest savepoint, and removes that savepoint.
     ///
     /// The reads since then can still cause a conflict, because the program may have acted on them.
-    /// Existing iterators keep the writes that they were created with.
+    /// An iterator that was created after an undone write fails with [`Error::RolledBack`], unless
+    /// the transaction had written nothing in its range.
     ///
     /// # Errors
     ///
@@ -600,12 +619,7 @@ impl Transaction {
         if !canary!("library/undone-writes-committed") {
             self.batch.truncate(savepoint.batch_len, savepoint.batch_size);
         }
-
-        let mut workspace = lock(&self.workspace);
-        workspace.overlay = savepoint.writes;
-        workspace.unindexed.clear();
-        workspace.own_deadlines = savepoint.own_deadlines;
-        workspace.rollbacks += 1;
+        lock(&self.workspace).roll_back(savepoint.writes);
         Ok(())
     }
 
@@ -635,8 +649,8 @@ impl Transaction {
     /// [`Error::Conflict`], after which nothing was written, and the errors of [`Batch::commit`].
     pub fn commit(self) -> Result<Position> {
         closure::check_outside(self.store())?;
-        let (open, write) = self.into_write(OnConflict::Wait)?;
-        open.store.commit(write)
+        let (Committing { open, uncommitted }, write) = self.into_write(OnConflict::Wait)?;
+        uncommitted.settle(open.store.commit(write))
     }
 
     /// Like [`commit`](Self::commit), but does not block to write. See [`Batch::commit_async`].
@@ -647,17 +661,18 @@ impl Transaction {
     /// The same as [`commit`](Self::commit).
     pub async fn commit_async(self) -> Result<Position> {
         closure::check_outside(self.store())?;
-        let (open, write) = self.into_write(OnConflict::Wait)?;
-        open.store.commit_async(write).await
+        let (Committing { open, uncommitted }, write) = self.into_write(OnConflict::Wait)?;
+        uncommitted.settle(open.store.commit_async(write).await)
     }
 
     /// Forgets the writes, but not the reads.
     pub(super) fn discard_writes(&mut self) {
         self.batch = Batch::new(Arc::clone(self.batch.store()));
+        self.uncommitted = Uncommitted::new(None);
     }
 
-    /// Returns the write, and the snapshot that must stay open until the write is validated.
-    pub(super) fn into_write(self, on_conflict: OnConflict) -> Result<(OpenSnapshot, Write)> {
+    /// Returns the write, and what the caller must hold while it commits that.
+    pub(super) fn into_write(self, on_conflict: OnConflict) -> Result<(Committing, Write)> {
         self.open()?;
 
         // A command can keep its transaction with `mem::replace`. The history does not know that
@@ -679,7 +694,7 @@ impl Transaction {
 
         // A transaction that only reads is serialized at its snapshot, so neither later expiry nor
         // a later swap of keyspaces matters.
-        let deadline = workspace.deadline.filter(|_| has_writes).unwrap_or(Deadline::NEVER);
+        let deadline = if has_writes { workspace.deadline() } else { Deadline::NEVER };
         for binding in workspace.bindings.iter().filter(|_| has_writes) {
             write.bindings.insert(binding);
         }
@@ -688,7 +703,7 @@ impl Transaction {
         if needs_check {
             write.reads = open.reads(set, deadline, on_conflict)?.map(Box::new);
         }
-        Ok((open, write))
+        Ok((Committing { open, uncommitted: self.uncommitted }, write))
     }
 }
 
@@ -735,17 +750,14 @@ impl Transaction {
         open: &OpenSnapshot,
         keyspace: KeyspaceId,
         key: &[u8],
-    ) -> Option<Option<Value>> {
+    ) -> Result<Option<Option<Value>>> {
         let mut workspace = lock(&self.workspace);
-        let written = workspace.writes().get(keyspace, key);
+        let written = workspace.written(keyspace, key)?;
         // The overlay of a speculative transaction also has the pending writes of others.
-        let is_read = written.is_none() || open.is_speculative;
-
-        // Reading a key again is no progress, or an endless loop would pass for a slow command.
-        if is_read && workspace.keys_read.insert(overlay::key_of(keyspace, key)) {
-            workspace.note_progress();
+        if written.is_none() || open.is_speculative {
+            workspace.record_key(keyspace, key);
         }
-        written
+        Ok(written)
     }
 
     fn noting_errors<T>(&self, read: strandline_engine::Result<T>) -> Result<T> {
@@ -754,7 +766,7 @@ impl Transaction {
 
     pub(super) fn row(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<Option<Value>> {
         let open = self.source(keyspace)?;
-        match self.written(open, keyspace, key) {
+        match self.written(open, keyspace, key)? {
             Some(value) => Ok(value),
             None => self.noting_errors(open.snapshot.view.get(keyspace, key)),
         }
@@ -766,8 +778,8 @@ impl Transaction {
         keys: &[impl AsRef<[u8]>],
     ) -> Result<Vec<Option<Value>>> {
         let open = self.source(keyspace)?;
-        let written: Vec<_> =
-            keys.iter().map(|key| self.written(open, keyspace, key.as_ref())).collect();
+        let written = keys.iter().map(|key| self.written(open, keyspace, key.as_ref()));
+        let written = written.collect::<Result<Vec<_>>>()?;
         let unwritten = keys.iter().zip(&written).filter(|(_, value)| value.is_none());
         let unwritten: Vec<_> = unwritten.map(|(key, _)| key.as_ref()).collect();
 
@@ -788,7 +800,7 @@ impl Transaction {
         let mut unwritten = Vec::new();
         let mut places = Vec::new();
         for (key, row) in keys.iter().zip(rows) {
-            if let Some(written) = self.written(open, keyspace, key) {
+            if let Some(written) = self.written(open, keyspace, key)? {
                 *row = written;
             } else {
                 unwritten.push(Cow::Borrowed(&key[..]));
@@ -809,7 +821,7 @@ impl Transaction {
 
     pub(super) fn has_row(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<bool> {
         let open = self.source(keyspace)?;
-        match self.written(open, keyspace, key) {
+        match self.written(open, keyspace, key)? {
             Some(value) => Ok(value.is_some()),
             None => Ok(self.noting_errors(open.snapshot.view.value_len(keyspace, key))?.is_some()),
         }
@@ -821,74 +833,7 @@ impl Transaction {
         bounds: Bounds,
     ) -> Result<(Merge, ScanRecorder)> {
         let view = Arc::clone(&self.source(keyspace)?.snapshot.view);
-        let overlay = lock(&self.workspace).writes().clone();
-        let merge = Merge::new(Layered { view, overlay }, keyspace, bounds.clone());
-
-        let workspace = Arc::clone(&self.workspace);
-        let rollbacks = lock(&workspace).rollbacks;
-        let recorder = ScanRecorder { workspace, keyspace, bounds, slots: [None; 2], rollbacks };
-        Ok((merge, recorder))
-    }
-}
-
-/// Tells a transaction how far one of its iterators has read.
-pub(crate) struct ScanRecorder {
-    workspace: Arc<Mutex<Workspace>>,
-    keyspace: KeyspaceId,
-    /// The whole range of the iterator.
-    bounds: Bounds,
-    /// The positions in `ranges_read` of the ranges that were passed backwards (0) and forwards
-    /// (1).
-    slots: [Option<usize>; 2],
-    /// The transaction's rollbacks when the iterator copied its writes.
-    rollbacks: u64,
-}
-
-impl ScanRecorder {
-    /// Records that a row was read before its deadline.
-    pub(crate) fn record_live(&self, row_key: &[u8], deadline: Deadline) {
-        lock(&self.workspace).record_live(self.keyspace, row_key, deadline);
-    }
-
-    /// Like [`Transaction::note_error`].
-    pub(crate) fn note_error(&self, error: &Error) {
-        lock(&self.workspace).note_error(error);
-    }
-
-    /// Begins to record another range. The keys that were passed so far stay read.
-    pub(crate) fn restart(&mut self, bounds: &Bounds) {
-        self.bounds.clone_from(bounds);
-        self.slots = [None; 2];
-    }
-
-    /// Records a step of `merge`. Unless it has found a pair, the whole range counts as read.
-    pub(crate) fn record(&mut self, merge: &mut Merge, direction: Direction, has_found: bool) {
-        let workspace = &mut *lock(&self.workspace);
-
-        // If the step has passed only deleted keys in some range, later scans may jump over it.
-        // That does not hold after a rollback, which may have undone those deletions.
-        if let Some(skipped) = merge.take_skipped()
-            && self.rollbacks == workspace.rollbacks
-        {
-            workspace.writes().skip(self.keyspace, skipped);
-        }
-
-        // The first step does not count, for the same reason as a key that is read again.
-        let is_forward = direction == Direction::Forward;
-        if has_found && self.slots[usize::from(is_forward)].is_some() {
-            workspace.note_progress();
-        }
-
-        let slot = *self.slots[usize::from(is_forward)].get_or_insert_with(|| {
-            workspace.ranges_read.push((self.keyspace, self.bounds.clone()));
-            workspace.ranges_read.len() - 1
-        });
-        let passed = &mut workspace.ranges_read[slot].1;
-        let remaining = merge.remaining();
-        match &remaining.end {
-            _ if !has_found => passed.clone_from(&self.bounds),
-            _ if is_forward => passed.end.get_or_insert_default().clone_from(&remaining.start),
-            end => passed.start.clone_from(end.as_ref().expect("the back has passed a key")),
-        }
+        let (recorder, overlay) = ScanRecorder::new(Arc::clone(&self.workspace), keyspace, &bounds);
+        Ok((Merge::new(Layered { view, overlay }, keyspace, bounds), recorder))
     }
 }

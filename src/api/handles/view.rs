@@ -73,7 +73,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
 
         let rows = match view.source {
             Source::Latest => view.latest(id)?.0.multi_get(id, &keys)?,
-            Source::Snapshot(snapshot) => snapshot.source(id)?.multi_get(id, &keys)?,
+            Source::Snapshot(snapshot) => snapshot.source_of(id, &keys)?.multi_get(id, &keys)?,
             Source::Transaction(tx) => tx.rows(id, &keys)?,
         };
         view.check_binding()?;
@@ -93,7 +93,9 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
         let key = key.to_key()?;
         let has_row = match view.source {
             Source::Latest => view.latest(id)?.0.value_len(id, &key)?.is_some(),
-            Source::Snapshot(snapshot) => snapshot.source(id)?.value_len(id, &key)?.is_some(),
+            Source::Snapshot(snapshot) => {
+                snapshot.source_of(id, &[&key])?.value_len(id, &key)?.is_some()
+            }
             Source::Transaction(tx) => tx.has_row(id, &key)?,
         };
         view.check_binding().map(|()| has_row)
@@ -172,8 +174,8 @@ pub(crate) enum Source<'a> {
     Transaction(&'a Transaction),
 }
 
-/// The transaction whose closure this thread is running, if any.
-type Joined = Option<Box<Transaction>>;
+/// The state of the transaction whose closure this thread is running, if any.
+type Joined = Option<Box<Snapshot>>;
 
 impl<K: KeyType, V: ValueType> Readable<K, V> for View<'_, K, V> {
     fn as_view(&self) -> View<'_, K, V> {
@@ -242,8 +244,8 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         let row = match view.source {
             Source::Latest if writer.role().catch_up_async().is_some() => Poll::Pending,
             Source::Latest => read(&writer.engine().view())?,
-            Source::Snapshot(snapshot) => read(snapshot.engine_view()?)?,
-            Source::Transaction(tx) => match tx.written(tx.open()?, keyspace, key) {
+            Source::Snapshot(snapshot) => read(snapshot.source_of(keyspace, &[key])?)?,
+            Source::Transaction(tx) => match tx.written(tx.open()?, keyspace, key)? {
                 Some(row) => Poll::Ready(row),
                 None => read(tx.engine_view()?)?,
             },
@@ -327,16 +329,16 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
                 return self.check_binding().map(|()| tx.time());
             }
         };
-        let lookups = Lookups { view: snapshot.source(id)?, keyspace: id, keys, wanted };
+        let lookups = Lookups { view: snapshot.source_of(id, keys)?, keyspace: id, keys, wanted };
         snapshot.store().look_up_async(lookups, rows).await?;
         snapshot.view(self.keyspace).check_binding().map(|()| snapshot.time())
     }
 
-    /// Returns the transaction that takes this read over, if it is a plain one in the closure of
+    /// Returns the snapshot that takes this read over, if it is a plain one in the closure of
     /// `Db::transact`. Each read passes the result to [`within`](Self::within) before it begins.
     fn join(&self) -> Joined {
         match self.source {
-            Source::Latest => closure::join(self.keyspace.store()),
+            Source::Latest => closure::join(self.keyspace.store(), true),
             Source::Snapshot(_) | Source::Transaction(_) => None,
         }
     }
@@ -345,7 +347,7 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     where
         'a: 'b,
     {
-        View::new(self.keyspace, joined.as_deref().map_or(self.source, Source::Transaction))
+        View::new(self.keyspace, joined.as_deref().map_or(self.source, Source::Snapshot))
     }
 
     fn row_keys<'k>(&self, keys: &'k [impl AsKey<K>]) -> Result<Vec<Cow<'k, [u8]>>> {
@@ -375,7 +377,14 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     fn check_binding(&self) -> Result<()> {
         self.keyspace.check_binding(match self.source {
             Source::Latest => None,
-            Source::Snapshot(snapshot) => Some(snapshot.engine_view()?),
+            Source::Snapshot(snapshot) => {
+                if let Some(bystander) = snapshot.bystander()
+                    && let Some(binding) = self.keyspace.binding()
+                {
+                    bystander.record_binding(binding);
+                }
+                Some(snapshot.engine_view()?)
+            }
             Source::Transaction(tx) => {
                 tx.record_binding(self.keyspace.binding());
                 Some(tx.engine_view()?)
@@ -414,13 +423,13 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     }
 
     /// Returns the deadline and the encoded value of `key`, unless it is missing or has expired.
-    pub(super) fn entry(&self, key: &impl AsKey<K>) -> Result<Option<(Deadline, Value)>> {
+    fn entry(&self, key: &impl AsKey<K>) -> Result<Option<(Deadline, Value)>> {
         let layout = self.keyspace.layout();
         let id = self.id()?;
         let key = layout.row_key(key.to_key()?);
         let row = match self.source {
             Source::Latest => self.keyspace.store().get(id, &key)?,
-            Source::Snapshot(snapshot) => snapshot.source(id)?.get(id, &key)?,
+            Source::Snapshot(snapshot) => snapshot.source_of(id, &[&key])?.get(id, &key)?,
             Source::Transaction(tx) => tx.row(id, &key)?,
         };
         self.check_binding()?;
@@ -439,10 +448,16 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         let Some(row) = row else { return Ok(None) };
         let store = || Some(&**self.keyspace.store());
         let entry = time.live(store, (id, self.keyspace.layout()), row_key, row)?;
-        if let (Source::Transaction(tx), Some((deadline, _))) = (self.source, &entry)
-            && *deadline != Deadline::NEVER
-        {
-            tx.record_live(id, row_key, *deadline);
+        if let Some(&(deadline, _)) = entry.as_ref().filter(|live| live.0 != Deadline::NEVER) {
+            match self.source {
+                Source::Latest => {}
+                Source::Snapshot(snapshot) => {
+                    if let Some(bystander) = snapshot.bystander() {
+                        bystander.record_live(id, row_key, deadline);
+                    }
+                }
+                Source::Transaction(tx) => tx.record_live(id, row_key, deadline),
+            }
         }
         Ok(entry)
     }
@@ -477,7 +492,9 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
                 (merge(Arc::new(latest), bounds), None, time)
             }
             Source::Snapshot(snapshot) => {
-                (merge(Arc::clone(snapshot.source(id)?), bounds), None, snapshot.time())
+                let state = Arc::clone(snapshot.source(id)?);
+                let recorder = snapshot.bystander().and_then(|own| own.recorder(id, &bounds));
+                (merge(state, bounds), recorder.map(Box::new), snapshot.time())
             }
             Source::Transaction(tx) => {
                 let (merge, recorder) = tx.scan(id, bounds)?;

@@ -144,6 +144,10 @@ impl Group {
     /// calls normally need no round trip, unlike [`Db::snapshot`]. It may lack any later write, even
     /// one of this `Db`.
     pub fn stale_snapshot(&self, max_age: Duration) -> Result<Snapshot> {
+        self.0.writer()?.machine().check_outside_command()?;
+        if let Some(snapshot) = Snapshot::in_closure(&self.0) {
+            return Ok(snapshot);
+        }
         if let Some(view) = self.replica()?.host().earlier_view(max_age) {
             return Ok(Snapshot::new(Arc::clone(&self.0), Ok(view)));
         }

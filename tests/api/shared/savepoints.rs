@@ -23,13 +23,11 @@ fn a_rollback_undoes_the_writes_since_the_latest_savepoint_but_not_the_reads() {
     tx.set_savepoint();
     tx.put(&db, "d", "").unwrap();
     tx.pop_savepoint().unwrap();
-    let earlier = tx.iter(&db);
-    let mut cursor = tx.view(&db).cursor(..);
+    let mut earlier = tx.iter(&db);
     tx.rollback_to_savepoint().unwrap();
 
-    // The earlier iterator skips the deleted keys, which must not hide them from later ones.
-    assert_eq!(keys(earlier), "d");
-    assert_eq!(cursor.seek("a").unwrap().unwrap().0, b"d");
+    // The earlier iterator passes the deleted keys, which must not hide them from later ones.
+    assert!(matches!(earlier.next(), Some(Err(Error::RolledBack))));
     assert_eq!(keys(tx.iter(&db)), "a b c");
     assert!(matches!(tx.rollback_to_savepoint(), Err(Error::InvalidArgument(_))));
     assert!(matches!(tx.pop_savepoint(), Err(Error::InvalidArgument(_))));
