@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use strandline_disk::Disk;
-use strandline_disk::platform::fork::{self, NotInherited};
+use strandline_disk::platform::fork;
 use strandline_disk::runtime::{Job, Runtime};
 use strandline_engine as engine;
 use strandline_engine::{KeyspaceId, Read, View};
@@ -66,7 +66,6 @@ pub(crate) struct Store {
     monitor: Monitor,
     jobs: Option<Jobs>,
     writer: Current,
-    _not_inherited: Option<NotInherited>,
     lifecycle: Arc<Lifecycle>,
     /// The keyspaces in which a read has dropped an unknown field of a typed value.
     losses: Arc<Losses>,
@@ -142,7 +141,6 @@ impl Store {
 
         Ok(Self {
             monitor,
-            _not_inherited: jobs.is_some().then(|| not_inherited(&writer, dir)),
             writer: match jobs {
                 Some(_) => Current::Fixed(writer),
                 None => Current::Replaceable(Arc::new(writer.into())),
@@ -528,16 +526,6 @@ impl Drop for Store {
             queue.stop();
         }
     }
-}
-
-#[cfg_attr(not(feature = "replicated"), expect(unused_variables))]
-fn not_inherited(writer: &Writer, dir: &Path) -> NotInherited {
-    #[cfg(feature = "replicated")]
-    if let Some(host) = writer.role().replica().and_then(|replica| replica.host().real()) {
-        let address = host.node().local_address();
-        return NotInherited::new(host.group().id().log_dir(dir), Some(address));
-    }
-    NotInherited::new(engine::log_dir(dir), None)
 }
 
 /// Whether a store was closed, and whether this is still the process that opened it.

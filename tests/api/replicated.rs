@@ -578,14 +578,14 @@ fn a_forked_child_holds_neither_the_lock_nor_the_port() {
         }
     }
 
-    // Wait until the child's fork handler has given up the log's files. Reopening alone would prove
+    // Wait until the child's fork handler has given up the node's files. Reopening alone would prove
     // nothing about the lock, because `close` unlocks for both processes, unlike the parent's
     // death.
-    let log_dir = strandline_engine::log_dir(&cluster.dir(1)).canonicalize().unwrap();
+    let dir = cluster.dir(1).canonicalize().unwrap();
     wait_for(|| {
         let mut open = std::fs::read_dir(format!("/proc/{child}/fd")).unwrap().flatten();
-        let is_of_log = |path: std::path::PathBuf| path.starts_with(&log_dir);
-        (!open.any(|entry| entry.path().read_link().is_ok_and(is_of_log))).then_some(())
+        let is_of_node = |path: std::path::PathBuf| path.starts_with(&dir);
+        (!open.any(|entry| entry.path().read_link().is_ok_and(is_of_node))).then_some(())
     });
     db.close().unwrap();
     let reopened = cluster.open_with(1, cluster.options(1));

@@ -1,37 +1,43 @@
-//! Keeps a child of `fork` from using a store, and from holding its locks and ports.
+//! Keeps a child of `fork` from using a store, and from holding its locks, files and sockets.
 //!
-//! A lock or a port stays taken while any process has a descriptor for it. A worker that outlives
-//! its parent would thus keep the store from being opened again. Close-on-exec does not help a child
-//! that never calls `exec`, so a fork handler points those descriptors at `/dev/null`. Closing them
-//! would let the child reuse numbers that the store's objects still own.
+//! A lock, a port, a connection or the space of a deleted file stays taken while any process has a
+//! descriptor for it. A worker that outlives its parent would thus keep the store from being opened
+//! again. Close-on-exec does not help a child that never calls `exec`.
+//!
+//! Every file and socket that a store or a node keeps open is therefore a [`NotInherited`], and a
+//! fork handler points their descriptors at `/dev/null`. Closing them would let the child reuse
+//! numbers that the store's objects still own.
 //!
 //! Each store also saves `count` when it is opened, and refuses all calls once that has changed.
 
 #![allow(unsafe_code)]
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::mem::ManuallyDrop;
-use std::net::{SocketAddr, UdpSocket};
-use std::os::fd::{AsRawFd, FromRawFd, RawFd};
-use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::{Deref, DerefMut};
+use std::os::fd::{AsRawFd, RawFd};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, Once};
+use std::sync::{Mutex, MutexGuard, Once, PoisonError, RwLock, RwLockWriteGuard};
 
 use crate::sync::lock;
 
 /// The number of forks that lie between the process that first opened a store and this one.
 static FORKS: AtomicU64 = AtomicU64::new(0);
 
-/// For each open store, the directory of its WAL, which contains all locked files, and the address
-/// of its node.
-type Resources = BTreeMap<u64, (PathBuf, Option<SocketAddr>)>;
-static RESOURCES: Mutex<Resources> = Mutex::new(BTreeMap::new());
+/// The descriptors that children do not inherit.
+static DESCRIPTORS: Mutex<BTreeSet<RawFd>> = Mutex::new(BTreeSet::new());
+
+/// Held shared from opening a descriptor until it is registered, and exclusively during a fork. A
+/// child that got a descriptor in between would also hold a lock that is taken through it later.
+static OPENING: RwLock<()> = RwLock::new(());
+
+/// The locks that keep other threads from changing `DESCRIPTORS` at the moment of a fork.
+type Held = (MutexGuard<'static, BTreeSet<RawFd>>, RwLockWriteGuard<'static, ()>);
 
 thread_local! {
-    /// Passes what was found before a fork to the child, which must not allocate or wait for a lock.
-    static PREPARED: std::cell::Cell<Option<Prepared>> = const { std::cell::Cell::new(None) };
+    /// Passes the locks to the child, which must not allocate or wait for one.
+    static HELD: Cell<Option<Held>> = const { Cell::new(None) };
 }
 
 /// Returns a number that changes in the child of each later `fork`. Comparing process ids instead
@@ -47,99 +53,107 @@ pub fn count() -> u64 {
     FORKS.load(Ordering::Relaxed)
 }
 
-/// While this exists, children do not inherit the files of a WAL or the sockets of an address.
-pub struct NotInherited {
-    id: u64,
+/// A file or socket that the child of a `fork` does not get.
+#[derive(Debug)]
+pub struct NotInherited<T> {
+    /// It is dropped first, because the system can reuse the number once `owner` has closed it.
+    registration: Registration,
+    owner: T,
+}
+
+impl<T: AsRawFd> NotInherited<T> {
+    /// Calls `open`, for which a `fork` has to wait. It must not open another `NotInherited`.
+    pub fn open(open: impl FnOnce() -> io::Result<T>) -> io::Result<Self> {
+        let forks = count();
+        let _opening = OPENING.read().unwrap_or_else(PoisonError::into_inner);
+        let owner = open()?;
+        let descriptor = owner.as_raw_fd();
+        lock(&DESCRIPTORS).insert(descriptor);
+        Ok(Self { registration: Registration { descriptor, forks }, owner })
+    }
+
+    /// Passes the descriptor to an owner of another type.
+    pub fn convert<U: AsRawFd>(
+        self,
+        convert: impl FnOnce(T) -> io::Result<U>,
+    ) -> io::Result<NotInherited<U>> {
+        NotInherited::open(|| {
+            let (registration, owner) = self.into_parts();
+            drop(registration);
+            convert(owner)
+        })
+    }
+
+    /// Separates the owner from its registration, which must be dropped before it.
+    pub(crate) fn into_parts(self) -> (Registration, T) {
+        (self.registration, self.owner)
+    }
+}
+
+impl<T> Deref for NotInherited<T> {
+    type Target = T;
+
+    #[inline]
+    fn deref(&self) -> &T {
+        &self.owner
+    }
+}
+
+impl<T> DerefMut for NotInherited<T> {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.owner
+    }
+}
+
+/// An entry of [`DESCRIPTORS`].
+#[derive(Debug)]
+pub(crate) struct Registration {
+    descriptor: RawFd,
     forks: u64,
 }
 
-impl NotInherited {
-    /// Protects the files in `log_dir`, and the sockets that are bound to `address`.
-    pub fn new(log_dir: PathBuf, address: Option<SocketAddr>) -> Self {
-        // The working directory may be another by the time of a fork.
-        let log_dir = std::path::absolute(&log_dir).unwrap_or(log_dir);
-        let forks = count();
-
-        let mut resources = lock(&RESOURCES);
-        let id = resources.last_key_value().map_or(0, |(last, _)| last + 1);
-        resources.insert(id, (log_dir, address));
-        Self { id, forks }
-    }
-}
-
-impl Drop for NotInherited {
+impl Drop for Registration {
     fn drop(&mut self) {
         if self.forks == count() {
-            lock(&RESOURCES).remove(&self.id);
+            lock(&DESCRIPTORS).remove(&self.descriptor);
         }
-    }
-}
-
-/// The data that the child's fork handler needs. The parent collects it just before the fork.
-struct Prepared {
-    /// Keeps other threads from holding the lock at the moment of the fork.
-    resources: std::sync::MutexGuard<'static, Resources>,
-    /// The device and the inode of each file.
-    files: BTreeSet<(u64, u64)>,
-    /// All open descriptors of the process.
-    descriptors: Vec<RawFd>,
-    null: Option<File>,
-}
-
-impl Prepared {
-    fn is_of_store(&self, descriptor: RawFd) -> bool {
-        // SAFETY: both objects only query the descriptor, and never close it. If another thread has
-        // closed it before the fork, the queries fail.
-        let file = ManuallyDrop::new(unsafe { File::from_raw_fd(descriptor) });
-        // SAFETY: as above. The address of any kind of socket can be queried in this way.
-        let socket = ManuallyDrop::new(unsafe { UdpSocket::from_raw_fd(descriptor) });
-
-        if file.metadata().is_ok_and(|file| self.files.contains(&(file.dev(), file.ino()))) {
-            return true;
-        }
-        let Ok(local) = socket.local_addr() else { return false };
-        self.resources.values().filter_map(|(_, address)| *address).any(|own| {
-            own.port() == local.port() && (own.ip().is_unspecified() || own.ip() == local.ip())
-        })
     }
 }
 
 /// Runs in the parent just before each `fork`.
 extern "C" fn prepare() {
-    let resources = lock(&RESOURCES);
-    let mut files = BTreeSet::new();
-    for (dir, _) in resources.values() {
-        let entries = dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.metadata());
-        let found = entries.chain([dir.metadata()]).flatten();
-        files.extend(found.map(|file| (file.dev(), file.ino())));
-    }
-
-    let open = (!resources.is_empty()).then(|| std::fs::read_dir("/dev/fd").ok()).flatten();
-    let names = open.into_iter().flatten().flatten().map(|entry| entry.file_name());
-    let descriptors = names.filter_map(|name| name.to_str()?.parse().ok()).collect();
-    let prepared = Prepared { resources, files, descriptors, null: File::open("/dev/null").ok() };
-    let _ = PREPARED.try_with(|slot| slot.set(Some(prepared)));
+    let opening = OPENING.write().unwrap_or_else(PoisonError::into_inner);
+    let held = (lock(&DESCRIPTORS), opening);
+    let _ = HELD.try_with(|slot| slot.set(Some(held)));
 }
 
 extern "C" fn in_parent() {
-    let _ = PREPARED.try_with(|slot| slot.take());
+    let _ = HELD.try_with(Cell::take);
 }
 
 extern "C" fn in_child() {
     FORKS.fetch_add(1, Ordering::Relaxed);
-    let Ok(Some(mut prepared)) = PREPARED.try_with(|slot| slot.take()) else { return };
+    let Ok(Some((mut descriptors, _opening))) = HELD.try_with(Cell::take) else { return };
 
-    if let Some(null) = prepared.null.take() {
-        for &descriptor in prepared.descriptors.iter().filter(|fd| prepared.is_of_store(**fd)) {
-            // SAFETY: the descriptor belongs to a store, which refuses all calls in this process.
-            unsafe {
-                libc::dup2(null.as_raw_fd(), descriptor);
-                libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC);
+    for &descriptor in descriptors.iter() {
+        // SAFETY: the descriptor belongs to a store, which refuses all calls in this process, and
+        // the child has no other thread that could take its number meanwhile.
+        unsafe {
+            // Closing it first makes room for the new one in a process that is at its limit.
+            libc::close(descriptor);
+            let null = libc::open(c"/dev/null".as_ptr(), libc::O_RDONLY | libc::O_CLOEXEC);
+            // Any object can hold the number if the process has no `/dev/null`.
+            let null =
+                if null < 0 { libc::socket(libc::AF_UNIX, libc::SOCK_DGRAM, 0) } else { null };
+            if null != descriptor {
+                libc::dup2(null, descriptor);
+                libc::close(null);
             }
+            libc::fcntl(descriptor, libc::F_SETFD, libc::FD_CLOEXEC);
         }
     }
 
-    // The allocator may be locked, so nothing is freed. Dropping the guard unlocks the list.
-    let Prepared { mut resources, files, descriptors, .. } = prepared;
-    std::mem::forget((std::mem::take(&mut *resources), files, descriptors));
+    // The allocator may be locked, so nothing is freed.
+    std::mem::forget(std::mem::take(&mut *descriptors));
 }

@@ -26,6 +26,7 @@ use super::recent_volume::RecentVolume;
 use super::transfer::write_fully;
 use crate::blocking;
 use crate::budget::{IoBudget, Operation};
+use crate::platform::fork::{NotInherited, Registration};
 use crate::real::probe::measure::SECTOR;
 use crate::{
     ALIGNMENT_MAX, Buffer, DurableWrite, Error, File, OpenMode, Result, SyncMethod, io_error,
@@ -69,6 +70,8 @@ impl Access {
 /// An open file.
 #[derive(Debug)]
 pub(crate) struct RealFile {
+    /// It is declared first, because it must be dropped before the file.
+    _not_inherited: Registration,
     /// The descriptor, opened with `O_CLOEXEC`.
     file: Arc<fs::File>,
     /// Whether the file has the shared `flock` that makes the next process wait for its writes in
@@ -134,16 +137,20 @@ impl RealFile {
             platform::bypass_page_cache(&mut options);
         }
         let operation = if create { "create" } else { "open" };
-        let opened = if create {
-            platform::create_with(&options, path)
-        } else {
-            platform::when_released(|| platform::open_above_streams(|| options.open(path)))
-        };
+        let opened = NotInherited::open(|| {
+            if create {
+                platform::create_with(&options, path)
+            } else {
+                platform::when_released(|| platform::open_above_streams(|| options.open(path)))
+            }
+        });
         let file = match opened {
             // The kernel remounts a file system read-only after an error. Its files can still be
             // read and verified.
             Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem && !create => {
-                platform::open_above_streams(|| options.write(false).open(path))
+                NotInherited::open(|| {
+                    platform::open_above_streams(|| options.write(false).open(path))
+                })
             }
             opened => opened,
         };
@@ -156,11 +163,13 @@ impl RealFile {
         let path = path.to_path_buf();
         // A new file is written under a temporary name and then renamed, so it is not checked.
         let path_check = (mode == OpenMode::Log).then(|| PathCheck::new(&path, identity));
+        let (_not_inherited, file) = file.into_parts();
         let file = Arc::new(file);
         let is_marked = AtomicBool::new(false);
 
         LOG_FILES.fetch_add(usize::from(log), Ordering::Relaxed);
         Ok(Self {
+            _not_inherited,
             file,
             is_marked,
             path,

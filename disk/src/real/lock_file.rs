@@ -20,13 +20,14 @@ use std::path::{Path, PathBuf};
 use super::immutable::descriptors::is_exhaustion;
 #[cfg(unix)]
 use super::orphaned_writes;
+use crate::platform::fork::NotInherited;
 use crate::{Error, Result, io_error, platform};
 
 /// The guard of a lock file.
 #[derive(Debug)]
 pub(crate) struct LockFile {
-    file: fs::File,
-    directory: Option<fs::File>,
+    file: NotInherited<fs::File>,
+    directory: Option<NotInherited<fs::File>>,
     #[cfg_attr(windows, expect(dead_code, reason = "no write outlives its process there"))]
     path: PathBuf,
     /// The ID of the process that took the lock.
@@ -56,7 +57,8 @@ impl Drop for LockFile {
 /// Returns [`Error::Locked`] if the lock is held. Returns [`Error::Io`] if the file cannot be
 /// opened or locked, or if a write of an earlier process does not complete.
 pub(crate) fn lock(path: &Path) -> Result<LockFile> {
-    let file = platform::open_lock_file(path).map_err(|error| io_error("open", path, 0, error))?;
+    let file = NotInherited::open(|| platform::open_lock_file(path));
+    let file = file.map_err(|error| io_error("open", path, 0, error))?;
     if !platform::try_lock(&file).map_err(|error| io_error("lock", path, 0, error))? {
         return Err(Error::Locked { path: path.to_path_buf() });
     }
@@ -77,9 +79,10 @@ pub(crate) fn lock(path: &Path) -> Result<LockFile> {
 /// If the lock file is named `LOCK`, also locks its directory. Lock files with other names do not,
 /// because they may be in the same directory as a `LOCK`. Returns `None` if no directory was
 /// locked.
-fn lock_directory(path: &Path) -> Result<Option<fs::File>> {
+fn lock_directory(path: &Path) -> Result<Option<NotInherited<fs::File>>> {
     let Some(parent) = path.parent().filter(|_| path.ends_with("LOCK")) else { return Ok(None) };
-    let directory = match platform::open_above_streams(|| fs::File::open(parent)) {
+    let open = || platform::open_above_streams(|| fs::File::open(parent));
+    let directory = match NotInherited::open(open) {
         Ok(directory) => directory,
         Err(error) if is_exhaustion(&error) => return Err(io_error("open", parent, 0, error)),
         Err(_) => return Ok(None),

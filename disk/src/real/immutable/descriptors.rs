@@ -16,10 +16,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::{fs, io};
 
+use crate::platform::fork::NotInherited;
 use crate::{Result, platform};
 
 /// The largest share. With tables of 32 MiB that is 128 GiB of data.
 const SHARE_MAX: usize = 4096;
+
+pub(super) type OpenFile = Arc<NotInherited<fs::File>>;
 
 type OpenFiles = VecDeque<Weak<Descriptor>>;
 
@@ -100,7 +103,7 @@ impl Limit {
 /// The descriptor of one file, which another file can take away.
 #[derive(Debug, Default)]
 pub(super) struct Descriptor {
-    file: RwLock<Option<Arc<fs::File>>>,
+    file: RwLock<Option<OpenFile>>,
     /// Whether the file was read since the clock hand last passed.
     is_used: AtomicBool,
 }
@@ -112,14 +115,14 @@ impl Drop for Descriptor {
 }
 
 impl Descriptor {
-    pub(super) fn get(&self) -> Option<Arc<fs::File>> {
+    pub(super) fn get(&self) -> Option<OpenFile> {
         self.is_used.store(true, Ordering::Relaxed);
         self.file.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Keeps `file`, which has just been opened. Closes the descriptors of other files if there are
     /// too many.
-    pub(super) fn keep(self: &Arc<Self>, file: &Arc<fs::File>) {
+    pub(super) fn keep(self: &Arc<Self>, file: &OpenFile) {
         // Another reader may have opened the file at the same time and registered it already.
         if self.replace(Some(Arc::clone(file))).is_some() {
             return;
@@ -132,7 +135,7 @@ impl Descriptor {
         close_beyond(open, if may_borrow { limit.0 / 2 } else { limit.share() });
     }
 
-    pub(super) fn replace(&self, file: Option<Arc<fs::File>>) -> Option<Arc<fs::File>> {
+    pub(super) fn replace(&self, file: Option<OpenFile>) -> Option<OpenFile> {
         std::mem::replace(&mut self.file.write().unwrap_or_else(PoisonError::into_inner), file)
     }
 }

@@ -24,6 +24,7 @@ use super::file::read_fully;
 use super::root::Root;
 use crate::blocking;
 use crate::platform::Identity;
+use crate::platform::fork::NotInherited;
 use crate::{Error, File, ReadRequest, Result, io_error, platform};
 
 /// A file that was opened with [`OpenMode::Immutable`](crate::OpenMode::Immutable).
@@ -55,7 +56,7 @@ impl ImmutableFile {
     }
 
     /// Returns the open file, and opens it again if it has lost its descriptor.
-    fn file(&self) -> Result<Arc<fs::File>> {
+    fn file(&self) -> Result<descriptors::OpenFile> {
         if let Some(file) = self.descriptor.get() {
             return Ok(file);
         }
@@ -81,9 +82,10 @@ impl ImmutableFile {
     }
 }
 
-fn open_for_random_reads(path: &Path) -> Result<Arc<fs::File>> {
+fn open_for_random_reads(path: &Path) -> Result<descriptors::OpenFile> {
     let file = with_descriptor(|| {
-        platform::open_for_parallel_reads(path).map_err(|error| io_error("open", path, 0, error))
+        NotInherited::open(|| platform::open_for_parallel_reads(path))
+            .map_err(|error| io_error("open", path, 0, error))
     })?;
     platform::disable_read_ahead(&file);
     Ok(Arc::new(file))

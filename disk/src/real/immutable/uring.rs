@@ -4,13 +4,13 @@
 //! A ring belongs to one call at a time, and is empty between calls. A few idle rings are kept,
 //! because setting one up costs as much as a read from a fast device.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::os::fd::AsRawFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use io_uring::{IoUring, opcode, types};
 
+use super::descriptors::OpenFile;
 use crate::ReadRequest;
 
 /// The most reads in flight for one call.
@@ -29,10 +29,7 @@ fn idle() -> MutexGuard<'static, Vec<(u32, IoUring)>> {
 
 /// Performs each of `reads` on the file at the same position in `files`. Returns `None` if io_uring
 /// does not work. A read that fails or is short has the result `None`.
-pub(super) fn read(
-    files: &[Arc<fs::File>],
-    reads: &[ReadRequest<'_>],
-) -> Option<Vec<Option<Vec<u8>>>> {
+pub(super) fn read(files: &[OpenFile], reads: &[ReadRequest<'_>]) -> Option<Vec<Option<Vec<u8>>>> {
     let process = std::process::id();
     let kept = idle().pop().filter(|(owner, _)| *owner == process);
     let mut ring = kept.map(|(_, ring)| ring).or_else(|| {
@@ -55,7 +52,7 @@ pub(super) fn read(
 /// Performs at most [`DEPTH`] reads. After `None`, the ring must not be used again.
 fn read_batch(
     ring: &mut IoUring,
-    files: &[Arc<fs::File>],
+    files: &[OpenFile],
     reads: &[ReadRequest<'_>],
 ) -> Option<Vec<Option<Vec<u8>>>> {
     let mut buffers: Vec<_> = reads.iter().map(|read| Some(vec![0; read.len])).collect();

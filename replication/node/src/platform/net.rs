@@ -14,6 +14,7 @@ use std::time::Duration;
 use socket2::{Domain, SockRef, Socket, Type};
 use strandline_disk::give_back_descriptors_after;
 use strandline_disk::platform::fill_closed_streams;
+use strandline_disk::platform::fork::NotInherited;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
 
 use super::dial;
@@ -21,7 +22,7 @@ use super::simulation::{Datagrams, Listener, Stream, installed};
 
 #[derive(Debug)]
 enum Kind<R, S> {
-    Real(R),
+    Real(NotInherited<R>),
     Simulated(S),
 }
 
@@ -38,9 +39,9 @@ fn parse(address: &str) -> io::Result<SocketAddr> {
 }
 
 /// Returns another handle for a socket, which child processes do not inherit.
-fn duplicate(socket: SockRef<'_>) -> io::Result<Socket> {
+fn duplicate(socket: SockRef<'_>) -> io::Result<NotInherited<Socket>> {
     fill_closed_streams();
-    let duplicate = socket.try_clone()?;
+    let duplicate = NotInherited::open(|| socket.try_clone())?;
     // Windows ignores the flag for this when it duplicates a socket. A child would then keep the
     // port after the node has closed.
     #[cfg(windows)]
@@ -52,18 +53,41 @@ fn duplicate(socket: SockRef<'_>) -> io::Result<Socket> {
 ///
 /// A child that another thread is spawning shares all sockets until it calls `exec`. A port that
 /// this process has just closed can therefore stay taken for a moment.
-fn bind_when_free(address: &str) -> io::Result<std::net::TcpListener> {
+fn bind_when_free(address: &str) -> io::Result<NotInherited<std::net::TcpListener>> {
     const RETRIES_MAX: u32 = 200;
     const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
     fill_closed_streams();
+    let bind = || NotInherited::open(|| std::net::TcpListener::bind(address));
     for _ in 0..RETRIES_MAX {
-        match std::net::TcpListener::bind(address) {
+        match bind() {
             Err(error) if error.kind() == ErrorKind::AddrInUse => super::thread::sleep(RETRY_PAUSE),
             bound => return bound,
         }
     }
-    std::net::TcpListener::bind(address)
+    bind()
+}
+
+fn new_tcp_socket(address: SocketAddr) -> io::Result<NotInherited<Socket>> {
+    fill_closed_streams();
+    NotInherited::open(|| Socket::new(Domain::for_address(address), Type::STREAM, None))
+}
+
+/// Connects like Tokio, which has no way to register the socket before it waits.
+async fn connect_to(address: SocketAddr) -> io::Result<NotInherited<tokio::net::TcpStream>> {
+    let is_under_way = |error: &io::Error| {
+        error.kind() == ErrorKind::WouldBlock
+            || error.raw_os_error() == Some(rustix::io::Errno::INPROGRESS.raw_os_error())
+    };
+    let socket = new_tcp_socket(address)?;
+    socket.set_nonblocking(true)?;
+    socket
+        .connect(&address.into())
+        .or_else(|error| if is_under_way(&error) { Ok(()) } else { Err(error) })?;
+
+    let stream = socket.convert(|socket| tokio::net::TcpStream::from_std(socket.into()))?;
+    stream.writable().await?;
+    stream.take_error()?.map_or(Ok(stream), Err)
 }
 
 /// A bound TCP port, at which connections queue up.
@@ -85,8 +109,7 @@ impl Port {
             return Ok(Port(Simulated(simulation.listen(address)?)));
         }
 
-        fill_closed_streams();
-        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        let socket = new_tcp_socket(address)?;
         // On Windows, this option would let a second process take the port.
         socket.set_reuse_address(cfg!(unix))?;
         if address.is_ipv6() {
@@ -95,7 +118,7 @@ impl Port {
         }
         socket.bind(&address.into())?;
         socket.listen(backlog)?;
-        Ok(Port(Real(socket.into())))
+        Ok(Port(Real(socket.convert(|socket| Ok(socket.into()))?)))
     }
 
     /// The bound address.
@@ -109,7 +132,9 @@ impl Port {
     /// Returns another handle, which keeps the port bound.
     pub fn try_clone(&self) -> io::Result<Port> {
         Ok(Port(match &self.0 {
-            Real(listener) => Real(duplicate(listener.into())?.into()),
+            Real(listener) => {
+                Real(duplicate((&**listener).into())?.convert(|socket| Ok(socket.into()))?)
+            }
             Simulated(listener) => Simulated(listener.clone()),
         }))
     }
@@ -119,7 +144,7 @@ impl Port {
         Ok(TcpListener(match self.0 {
             Real(listener) => {
                 listener.set_nonblocking(true)?;
-                Real(tokio::net::TcpListener::from_std(listener)?)
+                Real(listener.convert(tokio::net::TcpListener::from_std)?)
             }
             Simulated(listener) => Simulated(listener),
         }))
@@ -128,7 +153,7 @@ impl Port {
 
 impl From<std::net::TcpListener> for Port {
     fn from(listener: std::net::TcpListener) -> Port {
-        Port(Real(listener))
+        Port(Real(NotInherited::open(|| Ok(listener)).expect("the socket is open already")))
     }
 }
 
@@ -149,10 +174,7 @@ impl TcpListener {
     pub async fn accept(&self) -> io::Result<(TcpStream, SocketAddr)> {
         match &self.0 {
             Real(listener) => {
-                let accepting = poll_fn(|context| {
-                    fill_closed_streams();
-                    listener.poll_accept(context)
-                });
+                let accepting = poll_fn(|context| poll_accept(listener, context));
                 let (stream, remote) = accepting.await.inspect_err(give_back_descriptors_after)?;
                 Ok((TcpStream(Real(stream)), remote))
             }
@@ -165,6 +187,25 @@ impl TcpListener {
     }
 }
 
+fn poll_accept(
+    listener: &tokio::net::TcpListener,
+    context: &mut Context<'_>,
+) -> Poll<io::Result<(NotInherited<tokio::net::TcpStream>, SocketAddr)>> {
+    fill_closed_streams();
+    let mut remote = None;
+    let accepted = NotInherited::open(|| match listener.poll_accept(context)? {
+        Poll::Ready((stream, address)) => {
+            remote = Some(address);
+            Ok(stream)
+        }
+        Poll::Pending => Err(ErrorKind::WouldBlock.into()),
+    });
+    match accepted {
+        Err(error) if error.kind() == ErrorKind::WouldBlock => Poll::Pending,
+        accepted => Poll::Ready(Ok((accepted?, remote.expect("a connection has an address")))),
+    }
+}
+
 /// A connection on its way to another runtime.
 #[derive(Debug)]
 pub struct Detached(Kind<std::net::TcpStream, Box<dyn Stream>>);
@@ -173,7 +214,7 @@ impl Detached {
     /// Registers the connection with the caller's runtime.
     pub fn attach(self) -> io::Result<TcpStream> {
         Ok(TcpStream(match self.0 {
-            Real(stream) => Real(tokio::net::TcpStream::from_std(stream)?),
+            Real(stream) => Real(stream.convert(tokio::net::TcpStream::from_std)?),
             Simulated(stream) => Simulated(stream),
         }))
     }
@@ -204,10 +245,7 @@ impl TcpStream {
     pub async fn connect(address: &str, within: Duration) -> io::Result<TcpStream> {
         let connect = |address: SocketAddr| async move {
             Ok(TcpStream(match installed() {
-                None => {
-                    fill_closed_streams();
-                    Real(tokio::net::TcpStream::connect(address).await?)
-                }
+                None => Real(connect_to(address).await?),
                 Some(simulation) => Simulated(simulation.connect(address).await?),
             }))
         };
@@ -233,7 +271,7 @@ impl TcpStream {
     /// Sets options of the socket. A simulated one has none.
     pub fn configure(&self, set: impl FnOnce(SockRef<'_>) -> io::Result<()>) -> io::Result<()> {
         match &self.0 {
-            Real(stream) => set(SockRef::from(stream)),
+            Real(stream) => set(SockRef::from(&**stream)),
             Simulated(_) => Ok(()),
         }
     }
@@ -257,7 +295,7 @@ impl TcpStream {
     /// Removes the connection from its runtime.
     pub fn detach(self) -> io::Result<Detached> {
         Ok(Detached(match self.0 {
-            Real(stream) => Real(stream.into_std()?),
+            Real(stream) => Real(stream.convert(tokio::net::TcpStream::into_std)?),
             Simulated(stream) => Simulated(stream),
         }))
     }
@@ -265,7 +303,8 @@ impl TcpStream {
     /// Moves the connection to the caller's runtime, for an owner that cannot give it up.
     pub fn move_to_this_thread(&mut self) -> io::Result<()> {
         if let Real(stream) = &mut self.0 {
-            *stream = tokio::net::TcpStream::from_std(duplicate((&*stream).into())?.into())?;
+            let socket = duplicate((&**stream).into())?;
+            *stream = socket.convert(|socket| tokio::net::TcpStream::from_std(socket.into()))?;
         }
         Ok(())
     }
@@ -294,7 +333,7 @@ impl TcpStream {
     /// Returns the number of bytes that have arrived and have not been read.
     pub fn unread_len(&self) -> u64 {
         match &self.0 {
-            Real(stream) => rustix::io::ioctl_fionread(stream).unwrap_or(0),
+            Real(stream) => rustix::io::ioctl_fionread(&**stream).unwrap_or(0),
             Simulated(stream) => stream.unread_len() as u64,
         }
     }
@@ -317,7 +356,7 @@ impl AsyncRead for TcpStream {
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match &mut self.0 {
-            Real(stream) => Pin::new(stream).poll_read(context, into),
+            Real(stream) => Pin::new(&mut **stream).poll_read(context, into),
             Simulated(stream) => {
                 ready!(stream.poll_readable(context));
                 stream.read(into, false);
@@ -360,7 +399,7 @@ impl AsyncWrite for TcpStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         match &mut self.0 {
-            Real(stream) => Pin::new(stream).poll_write(context, bytes),
+            Real(stream) => Pin::new(&mut **stream).poll_write(context, bytes),
             Simulated(stream) => stream.poll_write(context, bytes),
         }
     }
@@ -389,7 +428,7 @@ impl AsyncWrite for TcpStream {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.0 {
-            Real(stream) => Pin::new(stream).poll_shutdown(context),
+            Real(stream) => Pin::new(&mut **stream).poll_shutdown(context),
             Simulated(stream) => {
                 stream.shut_down();
                 Poll::Ready(Ok(()))
@@ -409,7 +448,7 @@ impl UdpSocket {
         }
 
         fill_closed_streams();
-        let socket = std::net::UdpSocket::bind(address)?;
+        let socket = NotInherited::open(|| std::net::UdpSocket::bind(address))?;
         socket.set_nonblocking(true)?;
         Ok(UdpSocket(Real(socket)))
     }
@@ -426,7 +465,8 @@ impl UdpSocket {
     pub(crate) fn receiver(&self) -> io::Result<UdpReceiver> {
         Ok(UdpReceiver(match &self.0 {
             Real(socket) => {
-                Real(tokio::net::UdpSocket::from_std(duplicate(socket.into())?.into())?)
+                let socket = duplicate((&**socket).into())?;
+                Real(socket.convert(|socket| tokio::net::UdpSocket::from_std(socket.into()))?)
             }
             Simulated(socket) => Simulated(socket.clone()),
         }))
