@@ -53,6 +53,7 @@ mod _native {
     #[pymodule_init]
     fn init(module: &Bound<'_, PyModule>) -> PyResult<()> {
         crate::errors::load_classes(module.py())?;
+        crate::codec::byte_vec(module.py())?;
         crate::handles::prepare_blocks(module.py())?;
         crate::waiting::prepare(module.py())?;
         crate::operating::collect_log();

@@ -16,7 +16,7 @@ from ._db import Db, KeyspaceOptions, metrics, open, temporary
 from ._feeds import Change, Commit, Feed, Leadership, LeadershipFeed
 from ._health import Health, LostRange, Problem, Salvaged, salvage
 from ._mappings import Batch, Cursor, Keyspace, Snapshot, Transaction
-from ._types import JSON, MSGPACK, PICKLE, Codec, RustType
+from ._types import JSON, MSGPACK, PICKLE, ByteVec, Codec, RustType
 from .errors import (
     BackupError,
     BackupGapError,
@@ -50,6 +50,7 @@ __all__ = [
     "BackupSchedule",
     "Backups",
     "Batch",
+    "ByteVec",
     "Change",
     "ChangesTrimmedError",
     "ClosedError",

@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
+from itertools import accumulate
 from os import PathLike
 from typing import TYPE_CHECKING, Any, Generic, TypeAlias, get_args, get_origin
 
@@ -56,11 +57,31 @@ class RustType(Generic[T]):
     name: str
 
 
+class ByteVec(bytes):
+    """Bytes that are stored like a `Vec<u8>` or an array of `u8` in a value of Rust, and not as a binary string.
+
+    A read returns them in this class. Rust needs that form inside a tagged or untagged enum and a flattened struct.
+    """
+
+    __slots__ = ()
+
+
 _json_encoder = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+
+# A key that may have been converted to a string, and so may equal another.
+_CONVERTED_KEY = re.compile(r'"(?:-?\d[\d.e+-]*|true|false|null)":')
+
+
+def _refuse_equal_keys(pairs: list[tuple[str, object]]) -> None:
+    if len(dict(pairs)) < len(pairs):
+        raise ValueError("two keys of a dict are the same string in JSON, so one would be lost; use strandline.MSGPACK")
 
 
 def _encode_json(value: object) -> bytes:
-    return _json_encoder.encode(value).encode()
+    text = _json_encoder.encode(value)
+    if _CONVERTED_KEY.search(text):
+        json.loads(text, object_pairs_hook=_refuse_equal_keys)
+    return text.encode()
 
 
 def _decode_json(stored: bytes) -> Any:
@@ -124,24 +145,24 @@ def native_types(keys: object, values: object) -> NativeTypes:
     return _name_of_keys(keys), _name_of_values(values), functions
 
 
-# How Python writes each part of the name of a type.
-_SPELLINGS = (
-    {name: part.__name__ for part, name in _SCALARS.items()}
-    | {"Bytes": "bytes", "Vec<u8>": "bytes", "(": "tuple[", ",)": "]", ")": "]", ", ": ", "}
-    | {JSON.name: "strandline.JSON", MSGPACK.name: "strandline.MSGPACK", PICKLE.name: "strandline.PICKLE"}
-)
-
-
-def _spell(name: str) -> str | None:
-    parts = re.findall(r"Vec<u8>|\w+|,\)|, |.", name)
-    return "".join(_SPELLINGS[part] for part in parts) if all(part in _SPELLINGS for part in parts) else None
+# How Python writes a whole type, and each part of a tuple of keys.
+_NAMES = {name: part.__name__ for part, name in _SCALARS.items()} | {"Bytes": "bytes"}
+_VALUES = _NAMES | {JSON.name: "strandline.JSON", MSGPACK.name: "strandline.MSGPACK", PICKLE.name: "strandline.PICKLE"}
+_PARTS = _NAMES | {"Vec<u8>": "bytes", "(": "tuple[", ",)": "]", ")": "]", ", ": ", "}
 
 
 def explain_types(message: str) -> str:
     """Adds to the error about a keyspace of other types the arguments with which it opens."""
-    found = re.search(r"it was created as <(\(.*?\)|[^,]*), ([^,]*)>, not <", message)
+    found = re.search(r"it was created as <(.*, .*?)>, not <", message)
     if found is None:
         return message
-    keys = _spell(found[1]) or f"RustType({found[1]!r})"
-    values = _spell(found[2]) or f"the Codec or RustType with the name {found[2]!r}"
-    return f"{message}: keys={keys}, values={values}"
+    # The two names are divided by the first comma outside of all brackets.
+    names = found[1]
+    depths = accumulate((letter in "(<[") - (letter in ")>]") for letter in names)
+    comma = next((at for at, depth in enumerate(depths) if depth == 0 and names[at] == ","), 0)
+    keys, values = names[:comma], names[comma + 2 :]
+    parts = re.findall(r"Vec<u8>|\w+|,\)|, |.", keys)
+    is_plain = keys != "Vec<u8>" and all(part in _PARTS for part in parts)
+    keys = "".join(_PARTS[part] for part in parts) if is_plain else f"strandline.RustType({keys!r})"
+    own = ", or the Codec with that name" if values.isidentifier() else ""
+    return f"{message}: keys={keys}, values={_VALUES.get(values) or f'strandline.RustType({values!r}){own}'}"

@@ -3,13 +3,15 @@
 import collections
 import fractions
 import itertools
+import os
 import pickle
+import random
 from typing import Any
 
 from support import Case
 
 import strandline
-from strandline import JSON, MSGPACK, PICKLE, Codec, RustType
+from strandline import JSON, MSGPACK, PICKLE, ByteVec, Codec, RustType
 
 
 def encode_fraction(value: fractions.Fraction) -> bytes:
@@ -78,6 +80,8 @@ class Keys(Case):
             (int, 2**63, ValueError),
             (RustType("u8"), -1, ValueError),
             (float, float("nan"), ValueError),
+            (float, 2**53 + 1, ValueError),
+            (tuple[str, float], ("a", 10**400), ValueError),
             (tuple[str, int], ("a",), TypeError),
             (tuple[str, int], ("a", 1, 2), TypeError),
             (tuple[str, int], ["a", 1], TypeError),
@@ -130,7 +134,10 @@ class Values(Case):
             (str, b"", TypeError),
             (int, "1", TypeError),
             (bool, 1, TypeError),
+            (float, 2**53 + 1, ValueError),
+            (float, fractions.Fraction(1, 3), ValueError),
             (JSON, float("nan"), ValueError),
+            (JSON, [{1: "one", "1": "another"}], ValueError),
             (MSGPACK, {1, 2}, TypeError),
             (MSGPACK, 2**64, ValueError),
             (MSGPACK, endless, ValueError),
@@ -172,6 +179,73 @@ class Values(Case):
         self.assertEqual(moons["ab", 6], bytes([200, 7]))
         raw[moons.encode_key(("ab", 7))] = b"\x92"
         self.assertRaisesRegex(ValueError, "another type", moons.get, ("ab", 7))
+
+    def test_a_value_of_rust_is_written_back_as_it_was(self) -> None:
+        db = self.open()
+        events = db.keyspace("events", values=RustType("Event"))
+        raw = db.existing_keyspace("events")
+        for content in ["d57f6869", "c7037f010203", "c4026869", "a26869", "90", "81d47f01c0", "cfffffffffffffffff"]:
+            raw[b"key"] = stored = b"\x81\xa4body" + bytes.fromhex(content)
+            events[b"key"] = pickle.loads(pickle.dumps(events[b"key"]))
+            self.assertEqual(raw[b"key"], stored)
+
+        events[b"key"] = [ByteVec(b"hi"), b"hi"]
+        self.assertEqual(raw[b"key"].hex(), "92d57f6869c4026869")
+        raw[b"key"] = bytes.fromhex("8201a161c3a162")
+        self.assertRaisesRegex(ValueError, "equal in Python", events.get, b"key")
+
+    def test_the_error_about_other_types_names_arguments_that_work(self) -> None:
+        db = self.open()
+        keys = [bytes, str, RustType("Vec<u8>"), RustType("((u8, String), u16)"), tuple[tuple[str, bytes], int]]
+        values = [bytes, int, JSON, *map(RustType, ["Vec<u8>", "(String, i64)", "BTreeMap<String, (u8, u8)>"])]
+        for number, types in enumerate(itertools.product(keys, values)):
+            db.keyspace(str(number), keys=types[0], values=types[1])
+            with self.assertRaises(ValueError) as refusal:
+                db.keyspace(str(number), keys=bool, values=PICKLE)
+            arguments = str(refusal.exception).rpartition(": keys=")[2]
+            db.keyspace(str(number), **eval(f"dict(keys={arguments})"))
+
+    def test_only_an_empty_keyspace_takes_a_new_key_type(self) -> None:
+        db = self.open()
+        earlier = db.keyspace("users", keys=int, values=JSON)
+        db.keyspace("users", keys=str, values=JSON)["ada"] = 1
+        self.assertRaises(strandline.Error, earlier.put, 1, 1)
+        self.assertRaises(ValueError, db.keyspace, "users", keys=int, values=JSON)
+
+    def test_another_codec_reads_and_rewrites_the_same_value_or_fails(self) -> None:
+        seed = int(os.environ.get("STRANDLINE_SEED", "1"))
+        chance = random.Random(seed)
+        scalars = [*itertools.chain(*SAMPLES.values()), None, 2**53 + 1, 2**64 - 1, 2**70, ByteVec(b"hi")]
+        codecs = [bytes, str, int, float, bool, JSON, MSGPACK, PICKLE, FRACTION]
+        codecs += map(RustType, ["String", "i64", "u8", "u64", "f64", "Vec<u8>", "Moon"])
+
+        def draw(depth: int) -> object:
+            parts = [draw(depth + 1) for _ in range(chance.randrange(3 - depth))]
+            return chance.choice([*chance.sample(scalars, 4), parts, dict(zip("ab", parts, strict=False))])
+
+        db = self.open(sync=False)
+        written = {id(codec): db.keyspace(str(number), values=codec) for number, codec in enumerate(codecs)}
+        rewritten = 0
+        for _ in range(3000):
+            writer = chance.choice(codecs)
+            reader = chance.choice([writer, chance.choice(codecs)])
+            keyspace = written[id(writer)]
+            value = fractions.Fraction(chance.randrange(9), 7) if writer is FRACTION else draw(0)
+            case = f"seed {seed}: {value!r} from {writer} to {reader}"
+            try:
+                keyspace[b"key"] = value
+            except (TypeError, ValueError):
+                continue
+            try:
+                other = db.keyspace(keyspace.name, values=reader)
+            except ValueError:
+                self.assertIsNot(reader, writer, case)
+                continue
+            self.assertEqual(other[b"key"], value, case)
+            other[b"key"] = other[b"key"]
+            self.assertEqual(keyspace[b"key"], value, case)
+            rewritten += 1
+        self.assertGreater(rewritten, 500)
 
     def test_one_transaction_covers_keyspaces_of_different_types(self) -> None:
         db = self.open()

@@ -24,9 +24,12 @@ pub fn keyspace_of_types(
 
     let db = db.with_type_name::<Key>(key_type)?.with_type_name::<Value>(value_type)?;
     let wanted = db.layout::<Key, Value>(name, expires);
-    wanted.check_name()?;
+    if creates {
+        return db.open_with(&wanted, |id, found| Ok(Some(db.handle(id, found))));
+    }
 
-    let found = if creates { Some(db.find_or_create(&wanted)?) } else { db.find(name)? };
+    wanted.check_name()?;
+    let found = db.find(name)?;
     found.map(|(id, found)| found.check(&wanted).map(|()| db.handle(id, found))).transpose()
 }
 

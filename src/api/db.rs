@@ -111,9 +111,10 @@ impl Db {
     /// with the same ones. After you rename a type, declare its original name with
     /// [`with_type_name`](Db::with_type_name). The keyspace's own name is limited to 228 bytes.
     ///
-    /// It also records the [shape of its keys](KeyType#changing-a-key-type) and the
-    /// [fields of its values](ValueType#unknown-fields). Opening it with a new version of a type is
-    /// therefore a write, unless the store is read-only.
+    /// It also records the [shape of its keys](KeyType#changing-a-key-type) and that
+    /// [of its values](ValueType#changing-a-value-type). Opening it with a new version of a type is
+    /// therefore a write, unless the store is read-only. An empty keyspace whose key type or shapes
+    /// do not fit is created again, and its earlier handles fail.
     ///
     /// ```
     /// # let db = strandline::Db::temporary()?;
@@ -216,10 +217,24 @@ impl Db {
     }
 
     fn open_keyspace<K: KeyType, V: ValueType>(&self, wanted: &Layout) -> Result<Keyspace<K, V>> {
+        self.open_with(wanted, |id, found| self.typed_handle(id, found))
+    }
+
+    /// Finds or creates the keyspace, and lets `adopt` make its handle. An empty keyspace whose
+    /// types do not fit is created again.
+    pub(crate) fn open_with<T>(
+        &self,
+        wanted: &Layout,
+        adopt: impl Fn(KeyspaceId, Layout) -> Result<T>,
+    ) -> Result<T> {
         wanted.check_name()?;
-        let (id, found) = self.find_or_create(wanted)?;
-        found.check(wanted)?;
-        self.typed_handle(id, found)
+        loop {
+            let (id, found) = self.find_or_create(wanted)?;
+            match found.check(wanted).and_then(|()| adopt(id, found.clone())) {
+                Err(Error::WrongType { .. }) if self.replace_if_empty(id, &found, wanted)? => {}
+                outcome => return outcome,
+            }
+        }
     }
 
     /// Like [`handle`](Self::handle), but first compares the types with the keyspace's schema.

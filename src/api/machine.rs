@@ -17,6 +17,7 @@ use strandline_disk::canary;
 use super::handles::closure::refuse_nesting;
 use crate::commit::command::{Command, CommandResult, Context, Effect, Failure, Obstacle};
 use crate::commit::{Action, Write};
+use crate::keys::losses::Loss;
 use crate::keys::typed::value;
 #[cfg(feature = "simulation")]
 use crate::roles::replica::format::encode_failure;
@@ -423,9 +424,16 @@ fn decode_command<C: Serialize + DeserializeOwned>(
         return value::decode(bytes).map_err(|error| unrecognized(&error));
     }
 
-    match value::decode_with_loss(bytes).map_err(|error| unrecognized(&error))? {
-        (_, Some(field)) => Err(unrecognized(&format!("unknown field `{field}`"))),
-        (command, None) => Ok(command),
+    let (command, lost) =
+        value::decode_with_loss(bytes, false).map_err(|error| unrecognized(&error))?;
+    match lost.as_ref().and_then(|lost| lost.0.first()) {
+        Some((Loss::Misread, field)) => {
+            Err(unrecognized(&format!("field `{field}` has another type")))
+        }
+        Some((Loss::Renamed | Loss::Unknown, field)) => {
+            Err(unrecognized(&format!("unknown field `{field}`")))
+        }
+        _ => Ok(command),
     }
 }
 

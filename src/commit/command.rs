@@ -93,10 +93,20 @@ impl From<CommandError> for Failure {
 pub(crate) enum Obstacle {
     /// This version of the program cannot decode the command or a stored value, or would erase a
     /// stored field.
-    #[error("its program may be outdated: {0}")]
+    #[error("its program may be outdated: {}", without_data(.0))]
     Outdated(Error),
     #[error("its storage has failed under a command: {0}")]
     StorageFault(Error),
+}
+
+/// Describes the error for the health and the log of every node. A decoder's own words quote data.
+fn without_data(error: &Error) -> String {
+    match error {
+        Error::WrongType { keyspace, .. } | Error::UnknownField { keyspace, .. } => {
+            format!("it cannot read or rewrite a value in keyspace {keyspace:?}")
+        }
+        _ => "it cannot decode a command".into(),
+    }
 }
 
 impl Obstacle {

@@ -271,6 +271,18 @@ impl Layout {
         Ok(())
     }
 
+    /// Returns the layout that an empty keyspace like this one gets when it is opened as `wanted`,
+    /// if the two differ at most in their key types. Plain bytes never stand for a new type.
+    pub(crate) fn successor(&self, wanted: &Layout) -> Option<Layout> {
+        let values = |layout: &Layout| {
+            let names = layout.type_names()?;
+            Some(split_first(names).map_or(names, |(_, values)| values).to_owned())
+        };
+        let is_alike = values(self).is_some_and(|own| Some(own) == values(wanted));
+        (is_alike && self.expires >= wanted.expires)
+            .then(|| Self { expires: self.expires, ..wanted.clone() })
+    }
+
     fn wrong_type(&self, reason: &str) -> Error {
         Error::WrongType { keyspace: self.name.clone(), reason: reason.into() }
     }
@@ -370,8 +382,18 @@ pub(crate) fn due_bounds(now_ms: u64) -> Bounds {
     Bounds { start: vec![INDEX], end: Some(index_key(Deadline(now_ms + 1), b"")) }
 }
 
+/// Splits a list of types at its first comma outside of all brackets.
+pub(crate) fn split_first(names: &str) -> Option<(&str, &str)> {
+    let mut depth = 0;
+    let (first, rest) = names.split_once(|letter| {
+        depth += i32::from("(<[".contains(letter)) - i32::from(")>]".contains(letter));
+        letter == ',' && depth == 0
+    })?;
+    Some((first, rest.trim_start()))
+}
+
 /// Removes the modules from the name of a type, so that the type can move between them.
-fn without_paths(name: &str) -> String {
+pub(crate) fn without_paths(name: &str) -> String {
     // Any other `Bytes` is encoded, so it must not pass for the raw type.
     if name.ends_with("::Bytes") && name != type_name::<crate::Bytes>() {
         return "::Bytes".into();

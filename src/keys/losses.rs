@@ -1,50 +1,65 @@
-//! Keeps a program from erasing stored fields that its version of a type does not know.
+//! Keeps a program from losing what another version of its value type has stored.
 //!
 //! For example, during an upgrade a new program stores `{balance, deposits}`. An old one reads that
-//! as `{balance}`, and would erase `deposits` by writing it back. The read succeeds, so that the
-//! old program can still serve reads. A write is refused if it:
-//!
-//! 1. replaces a value with an unknown field, or
-//! 2. *moves* such a value: it deletes the value, and a value of the same type is put.
-//!
-//! That takes a read of the stored value, so it is checked only where the [`Guard`] of a handle
-//! finds a [`Risk`], normally in the keyspace's [schema](super::schema). `handles::fields` has the
-//! check.
-//!
-//! A move can also take several commits, and then only its read connects them. The store therefore
-//! remembers the keyspaces in which a read has lost a field (see [`Losses`]).
+//! as `{balance}`, and would erase `deposits` by writing it back. Before it replaces a value, it
+//! therefore decodes and encodes the stored one, and the write is refused unless that gives the
+//! value back. That takes a read, so it is done only where the [`Guard`] of a handle finds a
+//! [`Risk`]. `api::handles::fields` makes the check.
 
 use std::any::TypeId;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Mutex, OnceLock};
 
 use strandline_disk::canary;
 use strandline_disk::sync::lock;
 use strandline_engine::KeyspaceId;
 
-use super::schema::shape::{ANY_FIELD, Shape};
-use super::schema::{ANYWHERE, Schema};
-use crate::{Error, Result, Value, ValueType};
+use super::schema::Schema;
+use super::schema::shape::Description;
+use super::schema::values::{ALIAS, DEFAULT};
+use super::traits::ValueType;
+use crate::{Error, Result, Value};
 
-/// Whether the values of a keyspace can have fields that a type lacks.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// What decoding and encoding does to a part of a stored value, from the worst to the least.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Loss {
+    /// A number is read as another one, or as a variant.
+    Misread,
+    /// The type lacks the field, but its content would fit a field that the value lacks.
+    Renamed,
+    /// The type lacks the field.
+    Unknown,
+    /// The type reads it, but writes something else, as for `#[serde(other)]`.
+    Changed,
+    /// It is read as an `f32` with the same decimal digits.
+    Rounded,
+    /// The type lacks the field, which is `None`.
+    Unset,
+}
+
+/// What a type loses of one stored value, each with the name of the nearest field.
+pub struct Lost(pub(crate) BTreeSet<(Loss, String)>);
+
+/// Whether the values of a keyspace can have something that a type would lose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Risk {
     None,
-    /// The type has an opaque part, so the schema cannot tell.
+    /// The schema cannot tell.
     Unknown,
-    /// The schema or a read has shown such a field.
+    /// The schema or a read has shown it.
     Known,
 }
 
 /// Compares the value type of a handle with the schema of its keyspace.
 #[derive(Debug)]
 pub(crate) struct Guard {
-    value_type: TypeId,
-    unknown_field: fn(Value) -> Option<String>,
-    fields: BTreeSet<String>,
-    is_opaque: bool,
-    /// Whether the schema has a field that the type lacks. A schema only grows, so this is final.
+    pub value_type: TypeId,
+    lost: fn(Value, &str) -> Result<Option<Box<Lost>>>,
+    own: Schema,
+    /// Whether the risk is at least unknown, and whether it is known. A schema only grows, so both
+    /// are final.
+    is_doubtful: AtomicBool,
     is_outdated: AtomicBool,
     /// The length of the schema's row when it was last compared.
     compared_len: AtomicUsize,
@@ -61,35 +76,21 @@ impl PartialEq for Guard {
 impl Eq for Guard {}
 
 impl Guard {
-    pub(crate) fn new<V: ValueType>(shape: &Shape) -> Self {
-        let fields = shape.field_paths();
+    pub(crate) fn new<V: ValueType>(values: &Description, is_doubtful: bool) -> Self {
         Self {
             value_type: TypeId::of::<V>(),
-            // A value that cannot be decoded was not read, so it is replaced on purpose.
-            unknown_field: |value| V::decode_with_loss(value, "").ok()?.1,
-            is_opaque: fields.iter().any(|path| path.ends_with(ANY_FIELD)),
-            fields,
+            lost: |value, name| Ok(V::decode_with_loss(value, name, true)?.1),
+            own: Schema::of_values(&values.shape),
+            is_doubtful: AtomicBool::new(is_doubtful || values.hides_changes()),
             is_outdated: AtomicBool::new(false),
             compared_len: AtomicUsize::new(0),
             compared_at: AtomicU64::new(0),
         }
     }
 
-    pub(crate) fn value_type(&self) -> TypeId {
-        self.value_type
-    }
-
-    pub(crate) fn fields(&self) -> &BTreeSet<String> {
-        &self.fields
-    }
-
-    /// Returns the name of a field of a stored value that the type lacks.
-    pub(crate) fn unknown_field(&self, value: Value) -> Option<String> {
-        (self.unknown_field)(value)
-    }
-
     /// Returns the risk by the schema that `read_row` returns. In a local store, that can change
     /// only with the number of `openings`, so it is not read again before.
+    #[inline]
     pub(crate) fn risk(
         &self,
         openings: Option<u64>,
@@ -97,60 +98,87 @@ impl Guard {
     ) -> Result<Risk> {
         let is_compared = openings == Some(self.compared_at.load(Ordering::Acquire));
         if !is_compared && !self.is_outdated.load(Ordering::Relaxed) {
-            if let Some(row) = read_row()? {
-                self.compare(&row)?;
+            // Whatever is recorded makes the row longer.
+            let compared_len = self.compared_len.load(Ordering::Acquire);
+            if let Some(row) = read_row()?.filter(|row| row.len() != compared_len) {
+                let risk = Schema::decode(&row)?.risk_to(&self.own);
+                if !canary!("library/lost-field-forgotten") {
+                    self.is_doubtful.fetch_or(risk == Risk::Unknown, Ordering::Relaxed);
+                    self.is_outdated.fetch_or(risk == Risk::Known, Ordering::Relaxed);
+                }
+                self.compared_len.store(row.len(), Ordering::Release);
             }
             self.compared_at.store(openings.unwrap_or(0), Ordering::Release);
         }
 
         Ok(if self.is_outdated.load(Ordering::Relaxed) {
             Risk::Known
-        } else if self.is_opaque {
+        } else if self.is_doubtful.load(Ordering::Relaxed) {
             Risk::Unknown
         } else {
             Risk::None
         })
     }
 
-    fn compare(&self, row: &[u8]) -> Result<()> {
-        // Each new field makes the row longer.
-        if row.len() != self.compared_len.load(Ordering::Acquire) {
-            let lacks_any = !Schema::decode(row)?.fields.iter().all(|path| self.has(path));
-            if lacks_any && !canary!("library/lost-field-forgotten") {
-                self.is_outdated.store(true, Ordering::Relaxed);
+    /// Fails unless decoding and encoding gives back the `stored` value of the keyspace `id`.
+    pub(crate) fn check(
+        &self,
+        stored: Value,
+        id: KeyspaceId,
+        name: &str,
+        all: &Losses,
+    ) -> Result<()> {
+        let lost = (self.lost)(stored, name).map_err(|_| refusal(name, Loss::Changed, ""))?;
+        for (loss, field) in lost.iter().flat_map(|lost| &lost.0) {
+            let is_harmless = match loss {
+                Loss::Unset => !all.schema(id)?.says_of(field, DEFAULT),
+                // Python writes each float as an `f64`.
+                Loss::Rounded => all
+                    .schema(id)
+                    .map(|schema| schema.says_of(field, "f32") && !schema.says_of(field, "f64"))?,
+                _ => false,
+            };
+            if !is_harmless {
+                return Err(refusal(name, *loss, field));
             }
-            self.compared_len.store(row.len(), Ordering::Release);
         }
         Ok(())
     }
-
-    fn has(&self, path: &str) -> bool {
-        match path.strip_prefix(ANYWHERE) {
-            Some(name) => self.fields.iter().any(|own| own.rsplit('.').next() == Some(name)),
-            None => self.fields.contains(path),
-        }
-    }
 }
 
-/// The keyspaces of one open store in which a read has lost a field.
+fn refusal(keyspace: &str, loss: Loss, field: &str) -> Error {
+    if matches!(loss, Loss::Renamed | Loss::Unknown | Loss::Unset) {
+        return Error::UnknownField { keyspace: keyspace.into(), field: field.into() };
+    }
+    let reason = format!(
+        "the write would lose {} of a stored value, because this version of its type does not \
+         give that back; upgrade the program, or delete the value first",
+        part(field)
+    );
+    Error::WrongType { keyspace: keyspace.into(), reason }
+}
+
+fn part(field: &str) -> String {
+    if field.is_empty() { "the content".into() } else { format!("the field `{field}`") }
+}
+
+type ReadSchema = Box<dyn Fn(KeyspaceId) -> Result<Schema> + Send + Sync>;
+
+/// What the reads of one open store have lost. Python and raw handles record no shape, so a read
+/// can be the only sign of a risk.
 #[derive(Default)]
 pub(crate) struct Losses {
     openings: AtomicU64,
     has_unrecorded: AtomicBool,
+    /// Set by the first opening with a shape.
+    pub read_schema: OnceLock<ReadSchema>,
     has_any: AtomicBool,
-    sources: Mutex<BTreeMap<(TypeId, KeyspaceId), Source>>,
-}
-
-#[derive(Clone)]
-pub(crate) struct Source {
-    /// The error for a write that would make the loss permanent.
-    pub error: Error,
-    /// Whether a value of the type has been put since, which may be the one that was read.
-    pub is_copied: bool,
+    /// The keyspaces in which a type has lost something, with the error for writing that value.
+    sources: Mutex<BTreeMap<(TypeId, KeyspaceId), Error>>,
 }
 
 impl Losses {
-    /// Counts the opening of a handle with a guard, once it has extended the schema.
+    /// Counts the opening of a handle, once it has extended the schema.
     pub(crate) fn note_opening(&self) {
         self.openings.fetch_add(1, Ordering::Release);
     }
@@ -166,43 +194,65 @@ impl Losses {
         (!self.has_unrecorded.load(Ordering::Acquire)).then_some(openings)
     }
 
-    /// Decodes a value of the keyspace `id`, and remembers if that loses a field.
+    fn schema(&self, id: KeyspaceId) -> Result<Schema> {
+        self.read_schema.get().map_or_else(|| Ok(Schema::default()), |read| read(id))
+    }
+
+    /// Decodes a value of the keyspace `id`. Fails if that misreads it, and remembers any other loss.
+    #[inline]
     pub(crate) fn decode<V: ValueType>(
         &self,
         value: impl AsRef<[u8]> + Into<Value>,
         id: KeyspaceId,
         name: &str,
     ) -> Result<V::Owned> {
-        let (decoded, lost) = V::decode_with_loss(value, name)?;
-        if let Some(field) = lost {
-            let error = Error::UnknownField { keyspace: name.into(), field };
-            let source = Source { error, is_copied: false };
-            lock(&self.sources).entry((TypeId::of::<V>(), id)).or_insert(source);
+        let (decoded, lost) = V::decode_with_loss(value, name, false)?;
+        lost.map_or(Ok(()), |lost| self.note(&lost, (TypeId::of::<V>(), id), name))
+            .map(|()| decoded)
+    }
+
+    #[cold]
+    fn note(&self, lost: &Lost, source: (TypeId, KeyspaceId), name: &str) -> Result<()> {
+        lost.check_read(name, || self.schema(source.1))?;
+        if let Some((loss, field)) = lost.0.first().filter(|(loss, _)| *loss != Loss::Unset) {
+            lock(&self.sources).entry(source).or_insert_with(|| refusal(name, *loss, field));
             self.has_any.store(true, Ordering::Release);
         }
-        Ok(decoded)
+        Ok(())
     }
 
-    /// Returns what a type has lost in the keyspace `id`, and in any other.
-    pub(crate) fn of(&self, value_type: TypeId, id: KeyspaceId) -> [Option<Source>; 2] {
-        if !self.has_any.load(Ordering::Acquire) {
-            return [None, None];
-        }
-
-        let sources = lock(&self.sources);
-        let mut all =
-            sources.range((value_type, KeyspaceId(0))..=(value_type, KeyspaceId(u32::MAX)));
-        let elsewhere = all.find(|((_, other), _)| *other != id).map(|(_, source)| source);
-        [sources.get(&(value_type, id)).cloned(), elsewhere.cloned()]
+    /// Returns the error for a loss of this type in one of the keyspaces that are `wanted`.
+    #[inline]
+    pub(crate) fn of(
+        &self,
+        value_type: TypeId,
+        wanted: impl Fn(KeyspaceId) -> bool,
+    ) -> Option<Error> {
+        let sources = self.has_any.load(Ordering::Acquire).then(|| lock(&self.sources))?;
+        let found = sources.iter().find(|((lossy, id), _)| *lossy == value_type && wanted(*id));
+        found.map(|(_, error)| error.clone())
     }
+}
 
-    /// Notes a put of this type.
-    pub(crate) fn note_put(&self, value_type: TypeId) {
-        if self.has_any.load(Ordering::Acquire) {
-            let all = (value_type, KeyspaceId(0))..=(value_type, KeyspaceId(u32::MAX));
-            for (_, source) in lock(&self.sources).range_mut(all) {
-                source.is_copied = true;
-            }
+impl Lost {
+    /// Fails if the program would get something other than what was stored. It may skip a field.
+    pub(crate) fn check_read(&self, name: &str, schema: impl Fn() -> Result<Schema>) -> Result<()> {
+        for (loss, field) in &self.0 {
+            // The opening has made sure that a recorded field has no new name, except by an alias.
+            let is_distinct =
+                |schema: Schema| schema.says_of(field, "") && !schema.says_of(field, ALIAS);
+            let remedy = match loss {
+                Loss::Misread => "give it the type with which it was written",
+                Loss::Renamed if !is_distinct(schema()?) => {
+                    "it seems to have been renamed; declare its stored name with \
+                     `#[serde(rename)]`, or if it was removed, keep it with \
+                     `#[serde(default, skip_serializing)]`"
+                }
+                _ => continue,
+            };
+            let reason = format!("{} of a value would be misread; {remedy}", part(field));
+            return Err(Error::WrongType { keyspace: name.into(), reason });
         }
+        Ok(())
     }
 }

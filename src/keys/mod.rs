@@ -5,7 +5,7 @@
 //! | `traits` | the traits for the types of keys and values |
 //! | `typed` | their encodings through `serde` |
 //! | `schema` | what a keyspace records of those types |
-//! | `losses` | keeps an older program from erasing the fields of a newer one |
+//! | `losses` | keeps an older program from losing what a newer one has stored |
 //! | `layout` | the properties of a keyspace, and the rows of keys that expire |
 //! | `range` | ranges of keys |
 //! | `overlay` | uncommitted writes, and reads that include them |

@@ -21,11 +21,14 @@ use crate::{Error, Result};
 /// annotations. You do not have to import it.
 pub trait KeyRange<K = Bytes> {
     #[doc(hidden)]
-    fn bounds(&self) -> Result<[Bound<Cow<'_, [u8]>>; 2]>;
+    fn bounds(&self, has_prefix: HasPrefix<'_>) -> Result<[Bound<Cow<'_, [u8]>>; 2]>;
 }
 
+/// Returns whether the keyspace has a key that starts with these bytes.
+pub(crate) type HasPrefix<'a> = &'a mut dyn FnMut(&[u8]) -> Result<bool>;
+
 impl<K> KeyRange<K> for ops::RangeFull {
-    fn bounds(&self) -> Result<[Bound<Cow<'_, [u8]>>; 2]> {
+    fn bounds(&self, _: HasPrefix<'_>) -> Result<[Bound<Cow<'_, [u8]>>; 2]> {
         Ok([Bound::Unbounded, Bound::Unbounded])
     }
 }
@@ -38,17 +41,47 @@ fn encode<K, T: AsKey<K>>(bound: Bound<&T>) -> Result<Bound<Cow<'_, [u8]>>> {
     })
 }
 
-fn encode_both<K, T: AsKey<K>>(keys: [Bound<&T>; 2]) -> Result<[Bound<Cow<'_, [u8]>>; 2]> {
-    let bounds = [encode::<K, T>(keys[0])?, encode::<K, T>(keys[1])?];
+fn encode_both<'a, K, T: AsKey<K>>(
+    keys: [Bound<&'a T>; 2],
+    has_prefix: HasPrefix<'_>,
+) -> Result<[Bound<Cow<'a, [u8]>>; 2]> {
+    let mut bounds = [encode::<K, T>(keys[0])?, encode::<K, T>(keys[1])?];
+    let mut parts =
+        keys.map(|key| key_of(&key).map(|key| key.unordered_parts()).unwrap_or_default());
 
     // All keys in the range start like both bounds, so the order of that much does not matter.
-    for part in keys.iter().filter_map(|key| key_of(key)?.unordered_part()) {
-        let [start, end] = bounds.each_ref().map(|bound| key_of(bound)?.get(..part.end));
-        if start != end {
-            return Err(part.error());
+    for parts in &mut parts {
+        parts.retain(|part| {
+            let [start, end] = bounds.each_ref().map(|bound| key_of(bound)?.get(..part.bytes.end));
+            start != end
+        });
+    }
+    for (bound, parts) in bounds.iter_mut().zip(parts) {
+        if let Bound::Included(key) | Bound::Excluded(key) = bound {
+            order(key, parts, has_prefix)?;
         }
     }
     Ok(bounds)
+}
+
+/// Fails unless the bound `key` divides the stored keys as its type would, despite these `parts`.
+fn order(key: &mut Cow<'_, [u8]>, parts: Vec<Unordered>, has_prefix: HasPrefix<'_>) -> Result<()> {
+    for part in parts {
+        let (before, date) = key.split_at(part.bytes.start);
+        if !part.is_date
+            || has_prefix(&[before, b"+"].concat())?
+            || has_prefix(&[before, b"-"].concat())?
+        {
+            return Err(part.error());
+        }
+
+        // No stored year has a sign, so one that has is beyond them all. `:` follows the digits.
+        if let Some(beyond @ (b'+' | b'-')) = date.first() {
+            *key = [before, if *beyond == b'+' { b":" } else { b"-" }].concat().into();
+            break;
+        }
+    }
+    Ok(())
 }
 
 fn key_of<T>(bound: &Bound<T>) -> Option<&T> {
@@ -59,25 +92,36 @@ fn key_of<T>(bound: &Bound<T>) -> Option<&T> {
 }
 
 /// Encodes the key at which a cursor starts, which is the bound of a range without another.
-pub(crate) fn seek_key<K>(key: &impl AsKey<K>) -> Result<Cow<'_, [u8]>> {
-    key.unordered_part().map_or_else(|| key.to_key(), |part| Err(part.error()))
+pub(crate) fn seek_key<'a, K>(
+    key: &'a impl AsKey<K>,
+    has_prefix: HasPrefix<'_>,
+) -> Result<Cow<'a, [u8]>> {
+    let mut encoded = key.to_key()?;
+    order(&mut encoded, key.unordered_parts(), has_prefix).map(|()| encoded)
 }
 
 /// A part of a key whose bytes do not sort like its type.
 #[derive(Debug)]
 pub struct Unordered {
     pub(crate) rust_type: &'static str,
-    /// The offset at which the part ends in the encoded key.
-    pub(crate) end: usize,
+    /// Its place in the encoded key.
+    pub(crate) bytes: ops::Range<usize>,
+    /// Whether only the years before 0 and after 9999 are out of order.
+    pub(crate) is_date: bool,
 }
 
 impl Unordered {
     fn error(&self) -> Error {
+        let cause = if self.is_date {
+            "a stored key has a year before 0 or after 9999"
+        } else {
+            "its stored form may not sort like it (for a wrapper, derive `Serialize` without \
+             `transparent` or `into`, which stores the same bytes)"
+        };
         Error::InvalidArgument(format!(
-            "a range of `{}` would hold the wrong keys, because that type is stored as text or in \
-             another form that does not sort like it; filter `iter()` instead, or convert the \
-             keyspace to keys that are numbers, such as a Unix time; for the order of the stored \
-             bytes, pass the result of `AsKey::to_key` to a `Db::raw_keyspace`",
+            "a range of `{}` could hold the wrong keys, because {cause}; filter `iter()` instead, \
+             or convert the keyspace to keys that are numbers or strings; for the order of the \
+             stored bytes, pass the result of `AsKey::to_key` to a `Db::raw_keyspace`",
             self.rust_type
         ))
     }
@@ -86,8 +130,8 @@ impl Unordered {
 macro_rules! key_range {
     ($($range:ty),*) => {$(
         impl<K, T: AsKey<K>> KeyRange<K> for $range {
-            fn bounds(&self) -> Result<[Bound<Cow<'_, [u8]>>; 2]> {
-                encode_both::<K, T>([self.start_bound(), self.end_bound()])
+            fn bounds(&self, has_prefix: HasPrefix<'_>) -> Result<[Bound<Cow<'_, [u8]>>; 2]> {
+                encode_both::<K, T>([self.start_bound(), self.end_bound()], has_prefix)
             }
         }
     )*};
@@ -112,8 +156,8 @@ pub(crate) struct Bounds {
 }
 
 impl Bounds {
-    pub(crate) fn of<K>(range: &impl KeyRange<K>) -> Result<Self> {
-        let [start, end] = range.bounds()?;
+    pub(crate) fn of<K>(range: &impl KeyRange<K>, has_prefix: HasPrefix<'_>) -> Result<Self> {
+        let [start, end] = range.bounds(has_prefix)?;
         Ok(Self::between(start.map(Cow::into_owned), end.map(Cow::into_owned)))
     }
 

@@ -3,8 +3,9 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use super::losses::Lost;
 use super::range::Unordered;
-use super::schema::shape::Shape;
+use super::schema::shape::Description;
 use crate::{Result, Value};
 
 /// The default type of keys and values, which are stored as they are.
@@ -44,11 +45,13 @@ pub enum Bytes {}
 ///
 /// # Order
 ///
-/// Some types are stored as text that they format, such as the times of `chrono` and `jiff`. Text
-/// does not sort like them, and neither do the fields of `time::OffsetDateTime`. Such keys can be
-/// put, read and scanned in their stored order. But a range or a seek that depends on their order
-/// fails with [`InvalidArgument`](crate::Error::InvalidArgument), so use a number or a `SystemTime`
-/// for that. Strings, the types that wrap one, UUIDs and the addresses of `std::net` have ranges.
+/// Some types do not sort like their stored form: paths, `time::OffsetDateTime`, and most types
+/// that format themselves as text, such as `chrono::DateTime`. A wrapper with `transparent` or
+/// `into` could hide one, unless it holds a string. Such keys can be put, read and scanned in their
+/// stored order. But a range or a seek that depends on their order fails with
+/// [`InvalidArgument`](crate::Error::InvalidArgument). Numbers, strings, plain newtypes, UUIDs,
+/// `SystemTime` and the addresses of `std::net` have ranges. So have the dates and times without a
+/// zone of `chrono` and `jiff`, while no stored year is before 0 or after 9999.
 ///
 /// # Changing a key type
 ///
@@ -57,13 +60,16 @@ pub enum Bytes {}
 /// later version would misread the keys. You can add variants at the end of an enum, rename fields,
 /// and wrap a field in a newtype. A renamed variant needs its old name, as `#[serde(rename)]` or
 /// `alias`. For any other change, copy the pairs to a new keyspace, and
-/// [swap](crate::Db::swap_keyspaces) the two.
+/// [swap](crate::Db::swap_keyspaces) the two. An empty keyspace is instead created again with the
+/// new key type, and its earlier handles fail.
 ///
 /// # Limitations
 ///
 /// The shape is what the type's `Deserialize` asks for, which the store calls with made-up data.
 ///
-/// - It does not show what the type's own code makes of a number or a text, such as its unit.
+/// - It does not show what the type's own code makes of a number or a text, such as its unit. The
+///   opening only tries the type on a few stored keys.
+/// - A wrapper that holds a string sorts like that string, even if it hides a `Reverse`.
 /// - In a tuple, it ends at a field that accepts none of that data. A struct has no such limit.
 pub trait KeyType: 'static {
     /// The type that a read returns.
@@ -72,8 +78,14 @@ pub trait KeyType: 'static {
     #[doc(hidden)]
     fn decode_key(key: impl AsRef<[u8]> + Into<Vec<u8>>, keyspace: &str) -> Result<Self::Owned>;
 
+    /// Returns whether a stored key is the one that a lookup of its decoded form would find.
     #[doc(hidden)]
-    fn key_shape() -> Option<Arc<Shape>> {
+    fn is_found_again(_key: &[u8]) -> Result<bool, String> {
+        Ok(true)
+    }
+
+    #[doc(hidden)]
+    fn describe_key() -> Option<Arc<Description>> {
         None
     }
 }
@@ -97,24 +109,27 @@ pub trait KeyType: 'static {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// # Unknown fields
+/// # Changing a value type
 ///
-/// A version of a type can read a value with fields that it lacks, but cannot write it back.
-/// That would erase them. A field that is `None` does not count. A write fails with
-/// [`UnknownField`](crate::Error::UnknownField) if it:
+/// A stored value is read as it was written, or the call fails. Two checks see to that:
 ///
-/// - replaces a value with an unknown field, or
-/// - moves such a value, by deleting it in a batch or transaction that also puts a value of its
-///   type.
+/// 1. A keyspace records the shape of each version of its type. Opening it fails with
+///    [`WrongType`](crate::Error::WrongType) if a new version renames a field or variant, changes
+///    the type of a field without widening it, or adds a required field. An empty keyspace is
+///    created again instead, and its earlier handles fail.
+/// 2. Before a put replaces a value that another version may have written, it decodes and encodes
+///    that value. Unless this gives the value back, the put fails with
+///    [`UnknownField`](crate::Error::UnknownField) or `WrongType`. So does a *move*, which deletes
+///    such a value in a batch or transaction that also puts a value of its type. After a read
+///    of such a value, so does an ingestion of that type into another keyspace.
 ///
-/// A move can also take several commits. Once an open store has read such a value, it therefore
-/// refuses to add a value of that type to another keyspace. After a put of that type, it also
-/// refuses to delete such a value.
+/// A version can read a value with fields that it lacks. It can also replace that value if those
+/// fields are `None`, and have no other default.
 ///
-/// A keyspace records the fields of each version of its type that has opened it. Only a version
-/// that lacks one of them reads the value that it replaces. In a replicated store, its puts first
-/// wait until the node is current, and even the async ones block for that. A type with `tag`,
-/// `untagged` or `flatten` does not show its fields, so its puts always read, but do not wait.
+/// A version that has all that the keyspace records does not read the value that it replaces. The
+/// puts of an older one do. In a replicated store they first wait until the node is current, and
+/// even the async ones block for that. A type with `tag`, `untagged`, `flatten` or `other` can hide
+/// a change from the first check, so its puts always read, but do not wait.
 ///
 /// To remove a field on purpose, keep it in the type, but do not serialise it:
 ///
@@ -152,24 +167,22 @@ pub trait KeyType: 'static {
 ///
 /// # Limitations
 ///
-/// - A Rust value does not show where it came from. The store cannot tell a move from a deletion
-///   if that is committed before the put, or apart from it after another process did the read, or
-///   if the value was converted to another type.
+/// - A Rust value does not show where it came from. A move in several commits cannot be told from a
+///   put and a deletion, so make it one batch or transaction.
 /// - A put outside of a transaction is checked when it is made, and against the keyspace's record
 ///   on its own node. Like any such put, it can replace what another thread or node writes at the
 ///   same time.
-/// - A type that discards data in its own code, or with `#[serde(other)]` or `skip_serializing`, is
-///   assumed to do so on purpose.
-/// - If a type writes a stored field under another name or not at all, only 64 variants or parts of
-///   that field are searched for unknown fields, because each costs a decoding.
+/// - The shape is what the type's `Deserialize` asks for, which the store calls with made-up data.
+///   It does not show the unit of a number, or a change within the type's own conversions.
+/// - A default other than `None` is unknown inside `tag`, `untagged` and `flatten`, and if no
+///   made-up data passes the type's checks. An older version can then erase an explicit `None`.
 ///
-/// Reading a value with `tag`, `untagged`, `flatten` or JSON also encodes it again, because `serde`
-/// does not report the fields that it ignores there.
-///
-/// A put refuses a value that would not be read back as itself, but can miss one. It decodes only
-/// values that have a field or variant which it has not seen before, or that use `untagged`,
-/// `flatten` or JSON. It then compares encodings, so it also misses untagged variants that are
-/// encoded alike, and fields that are not serialised.
+/// A put refuses a value that would not be read back as itself. It decodes each value of a type
+/// with `tag`, `untagged`, `flatten`, JSON or conversions of its own, such as `try_from`, and
+/// otherwise only a value with a field or variant that it has not seen before. It then compares
+/// encodings, so it misses untagged variants that are encoded alike, and fields that are not
+/// serialised. Reading a value with `tag`, `untagged`, `flatten` or JSON also encodes it again,
+/// because `serde` does not report what it ignores there.
 pub trait ValueType: 'static {
     /// The type that a read returns.
     type Owned;
@@ -181,17 +194,19 @@ pub trait ValueType: 'static {
     #[doc(hidden)]
     fn decode_value(value: Value, keyspace: &str) -> Result<Self::Owned>;
 
-    /// Also returns the name of a stored field that the type lacks.
+    /// Also returns what the type has lost of the value, if anything. Unless it
+    /// `is_thorough`, this looks only if the decoding gives a sign of that.
     #[doc(hidden)]
     fn decode_with_loss(
         value: impl AsRef<[u8]> + Into<Value>,
         keyspace: &str,
-    ) -> Result<(Self::Owned, Option<String>)> {
+        _is_thorough: bool,
+    ) -> Result<(Self::Owned, Option<Box<Lost>>)> {
         Ok((Self::decode_value(value.into(), keyspace)?, None))
     }
 
     #[doc(hidden)]
-    fn value_shape() -> Option<Arc<Shape>> {
+    fn describe_value() -> Option<Arc<Description>> {
         None
     }
 }
@@ -207,8 +222,8 @@ pub trait AsKey<K = Bytes> {
     fn to_key(&self) -> Result<Cow<'_, [u8]>>;
 
     #[doc(hidden)]
-    fn unordered_part(&self) -> Option<Unordered> {
-        None
+    fn unordered_parts(&self) -> Vec<Unordered> {
+        Vec::new()
     }
 }
 

@@ -73,7 +73,7 @@ pub enum Error {
         reason: String,
     },
     /// A write could erase a stored field that this version of the value's type lacks. See
-    /// [unknown fields](crate::ValueType#unknown-fields).
+    /// [changing a value type](crate::ValueType#changing-a-value-type).
     #[error(
         "the write could erase the field `{field}` of a value in keyspace {keyspace:?}, which this \
          version of its type lacks; upgrade the program, or remove the field on purpose by \

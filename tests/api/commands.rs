@@ -441,14 +441,14 @@ fn the_recipe_for_upgrades_works_whichever_version_leads() {
 
     // The old leader gives way for a new command.
     assert_eq!(new.execute(&new::Op::Double).unwrap(), 32);
-    assert!(impairment(2).contains("Double"));
+    assert!(impairment(2).ends_with("it cannot decode a command"));
 
     // After a new registration it may lead again, and gives way for a new field.
     drop(old);
     let old = old::register(&nodes[1]);
     lead(&nodes, 1);
     assert_eq!(old.execute(&add).unwrap(), 37);
-    wait_for(|| impairment(2).contains("`doublings`").then_some(()));
+    wait_for(|| impairment(2).contains("rewrite a value in keyspace").then_some(()));
 
     drop(old);
     let _upgraded = [&nodes[0], &nodes[1]].map(new::register);

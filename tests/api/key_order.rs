@@ -141,7 +141,6 @@ fn strings_and_their_wrappers_have_ranges() {
     check(Transparent);
     check(Converted);
     check(String::into_boxed_str);
-    check(std::path::PathBuf::from);
     check(|text| (1, Box::new(Transparent(text))));
     check(|text| vec![Some(text)]);
 
@@ -149,4 +148,79 @@ fn strings_and_their_wrappers_have_ranges() {
     assert_eq!(count(address("192.0.2.9"), address("192.0.2.10")).unwrap(), 1);
     let epoch = SystemTime::UNIX_EPOCH;
     assert_eq!(count(epoch, epoch + Duration::from_millis(250)).unwrap(), 1);
+}
+
+#[test]
+fn a_wrapper_does_not_hide_a_type_without_order() {
+    #[derive(PartialEq, Serialize, Deserialize)]
+    #[serde(transparent)]
+    struct Clear<T>(T);
+
+    #[derive(PartialEq, Serialize, Deserialize)]
+    #[serde(transparent)]
+    struct Newest(std::cmp::Reverse<u64>);
+
+    #[derive(PartialEq, Serialize, Deserialize)]
+    #[serde(rename = "Other")]
+    struct Renamed(u64);
+
+    /// It is as large as a string.
+    #[derive(Clone, PartialEq, Serialize, Deserialize)]
+    #[serde(into = "String", try_from = "String")]
+    struct Numbers(Vec<u32>);
+
+    impl From<Numbers> for String {
+        fn from(numbers: Numbers) -> String {
+            numbers.0[0].to_string()
+        }
+    }
+
+    impl TryFrom<String> for Numbers {
+        type Error = std::num::ParseIntError;
+
+        fn try_from(text: String) -> Result<Self, Self::Error> {
+            Ok(Self(vec![text.parse()?]))
+        }
+    }
+
+    let paths = || ["src/z.rs", "src.bak"].map(std::path::PathBuf::from);
+    let [low, high] = paths();
+    assert!(is_refused(count(low, high)));
+    let [low, high] = paths().map(Clear);
+    assert!(is_refused(count(low, high)));
+    let [low, high] = [2, 1].map(|time| Newest(std::cmp::Reverse(time)));
+    assert!(is_refused(count(low, high)));
+    assert!(is_refused(count(Numbers(vec![9]), Numbers(vec![10]))));
+
+    assert_eq!(count(Renamed(9), Renamed(10)).unwrap(), 1);
+    assert_eq!(count(uuid::Uuid::nil(), uuid::Uuid::max()).unwrap(), 1);
+}
+
+#[test]
+fn a_range_of_dates_is_right_unless_a_stored_year_has_a_sign() {
+    use chrono::{NaiveDate, NaiveDateTime};
+
+    let db = Db::temporary().unwrap();
+    let visits = db.typed_keyspace::<(u8, NaiveDateTime), ()>("visits").unwrap();
+    let times = ["0999-12-31T23:59:59", "2027-01-10T12:00:00", "2027-01-10T12:00:00.5"];
+    let times = times.map(|text| text.parse::<NaiveDateTime>().unwrap());
+    for time in times {
+        visits.put((1, time), ()).unwrap();
+    }
+
+    let between = |low, high| visits.range((1, low)..=(1, high)).try_count();
+    assert_eq!(between(times[1], times[2]).unwrap(), 2);
+    assert_eq!(between(NaiveDateTime::MIN, times[1]).unwrap(), 2);
+    assert_eq!(between(times[1], NaiveDateTime::MAX).unwrap(), 2);
+    let last = visits.cursor(..).seek_for_prev((1, NaiveDateTime::MAX)).unwrap();
+    assert_eq!(last, Some(((1, times[2]), ())));
+
+    visits.put((2, NaiveDateTime::MAX), ()).unwrap();
+    assert_eq!(between(times[0], NaiveDateTime::MAX).unwrap(), 3);
+    assert!(is_refused(visits.range((2, times[0])..).try_count()));
+    assert!(is_refused(visits.cursor(..).seek((2, times[0]))));
+
+    assert_eq!(count(times[0].date(), times[1].date()).unwrap(), 1);
+    assert!(is_refused(count(NaiveDate::MIN, times[1].date())));
+    assert!(is_refused(count(times[1].and_utc(), times[2].and_utc())));
 }

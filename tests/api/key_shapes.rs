@@ -8,8 +8,9 @@ use std::net::IpAddr;
 use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
+use strandline::bindings::keyspace_of_types;
 use strandline::testing::{TestDisk, crash_test};
-use strandline::{Bytes, Db, Durability, Error, KeyType, Keyspace};
+use strandline::{Db, Durability, Error, KeyType};
 
 /// Declares the versions of a type, each in a module of its own.
 macro_rules! versions {
@@ -26,8 +27,13 @@ macro_rules! versions {
 
 /// Opens the keyspace, and returns the reason if `K` is refused.
 fn refusal<K: KeyType>(db: &Db) -> Option<String> {
-    match db.typed_keyspace::<K, u8>("records") {
-        Ok(_) => None,
+    // An empty keyspace would be created again for the new type.
+    let opened = match db.raw_keyspace("records").unwrap() {
+        Some(_) => db.existing_keyspace::<K, u8>("records").map(drop),
+        None => db.typed_keyspace::<K, u8>("records").map(drop),
+    };
+    match opened {
+        Ok(()) => None,
         Err(Error::WrongType { reason, .. }) => Some(reason),
         Err(error) => panic!("{error}"),
     }
@@ -199,9 +205,7 @@ fn a_keyspace_can_be_created_in_the_closure_of_a_transaction() {
 /// Creates a keyspace with types named `Key` and `value_type`, but without a schema, as versions
 /// before schemas did. It has the raw `pairs`.
 pub(crate) fn without_schema(db: &Db, value_type: &str, pairs: &[(&[u8], &[u8])]) {
-    let named = db.with_type_name::<Bytes>("Key").unwrap();
-    named.with_type_name::<()>(value_type).unwrap().typed_keyspace::<Bytes, ()>("records").unwrap();
-    let raw: Keyspace = db.raw_keyspace("records").unwrap().unwrap();
+    let raw = keyspace_of_types(db, "records", ["Key", value_type], false, true).unwrap().unwrap();
     for (key, value) in pairs {
         raw.put(key, value).unwrap();
     }
@@ -220,4 +224,26 @@ fn an_older_keyspace_records_the_first_type_that_decodes_its_keys() {
     let records = db.typed_keyspace::<first::Key, u8>("records").unwrap();
     assert_eq!(records.get(first::Key::User(7)).unwrap(), Some(2));
     assert!(refusal::<inserted::Key>(&db).is_some() && refusal::<removed::Key>(&db).is_some());
+}
+
+#[test]
+fn a_change_from_one_kind_of_text_to_another_is_refused() {
+    use chrono::{DateTime, NaiveDateTime, Utc};
+
+    #[derive(Serialize, Deserialize, PartialEq)]
+    enum Key<T> {
+        First,
+        Visit(T),
+        Last,
+    }
+
+    let db = Db::temporary().unwrap();
+    let db = db.with_type_name::<NaiveDateTime>("Time").unwrap();
+    let db = db.with_type_name::<DateTime<Utc>>("Time").unwrap();
+    let records = db.typed_keyspace::<Key<NaiveDateTime>, u8>("records").unwrap();
+    for key in [Key::First, Key::Visit(NaiveDateTime::default()), Key::Last] {
+        records.put(key, 1).unwrap();
+    }
+    assert!(refusal::<Key<DateTime<Utc>>>(&db).unwrap().contains("do not decode"));
+    assert_eq!(refusal::<Key<NaiveDateTime>>(&db), None);
 }

@@ -36,6 +36,7 @@ mod scheduled_backups;
 mod space;
 mod types;
 mod unknown_fields;
+mod value_shapes;
 mod waiting;
 
 use std::collections::BTreeMap;

@@ -15,7 +15,7 @@ type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 /// The contents of each keyspace.
 type Model = [Map; 2];
 
-fn seeds(count: u64) -> impl Iterator<Item = u64> {
+pub(crate) fn seeds(count: u64) -> impl Iterator<Item = u64> {
     let chosen = std::env::var("STRANDLINE_SEED").ok().map(|seed| seed.parse().unwrap());
     chosen.map_or(0..count, |seed| seed..seed + 1).inspect(|seed| println!("seed {seed}"))
 }

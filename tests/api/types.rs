@@ -182,10 +182,23 @@ fn a_put_serialises_a_familiar_value_once() {
     struct Order {
         #[serde(serialize_with = "counted")]
         id: u64,
-        lines: Vec<(String, Option<u32>)>,
+        lines: Vec<(String, Option<Box<Line>>)>,
+        placed: (std::time::Duration, chrono::NaiveDate, uuid::Uuid),
     }
 
-    let order = |id| Order { id, lines: vec![(id.to_string(), Some(1)); id as usize] };
+    #[derive(Clone, Serialize, Deserialize)]
+    enum Line {
+        Item { count: Count<u8> },
+    }
+
+    #[derive(Clone, Serialize, Deserialize)]
+    struct Count<T>(T);
+
+    let line = Some(Box::new(Line::Item { count: Count(1) }));
+    let order = |id: u64| {
+        let lines = vec![(id.to_string(), line.clone()); id as usize];
+        Order { id, lines, placed: Default::default() }
+    };
     let orders = Db::temporary().unwrap().typed_keyspace::<u64, Order>("orders").unwrap();
     orders.put(1, order(1)).unwrap();
     CALLS.store(0, Ordering::Relaxed);
@@ -195,52 +208,11 @@ fn a_put_serialises_a_familiar_value_once() {
     assert_eq!(CALLS.load(Ordering::Relaxed), 10);
 }
 
-/// Encodes a value often enough for it to become familiar. If it contains a tagged enum, each
-/// encoding tests only one of its fields.
+/// Encodes a value often enough for it to become familiar.
 fn make_familiar<V: AsValue<V>>(value: &V) {
     for _ in 0..32 {
         value.to_value().unwrap();
     }
-}
-
-/// Regression: every tagged enum was decoded as a check, which took ten times as long as
-/// serialising it.
-#[test]
-fn a_familiar_tagged_enum_is_not_read_back() {
-    static READS: AtomicUsize = AtomicUsize::new(0);
-
-    fn counted<'de, D: serde::Deserializer<'de>>(input: D) -> Result<u64, D::Error> {
-        READS.fetch_add(1, Ordering::Relaxed);
-        u64::deserialize(input)
-    }
-
-    #[derive(Serialize, Deserialize)]
-    struct Id(#[serde(deserialize_with = "counted")] u64);
-
-    #[derive(Serialize, Deserialize)]
-    #[serde(tag = "type")]
-    enum Event {
-        Opened,
-        Paid { id: Id, is_final: bool, lines: Vec<(String, Option<f64>)>, state: Result<u8, ()> },
-    }
-
-    #[derive(Serialize, Deserialize)]
-    #[serde(tag = "type", content = "body")]
-    enum Message {
-        Events { events: Vec<Event> },
-    }
-
-    let message = |id: u64| {
-        let lines = vec![(id.to_string(), Some(0.1))];
-        let paid = Event::Paid { id: Id(id), is_final: id > 5, lines, state: Ok(1) };
-        Message::Events { events: vec![Event::Opened, paid] }
-    };
-    make_familiar(&message(0));
-    READS.store(0, Ordering::Relaxed);
-    for id in 1..10 {
-        make_familiar(&message(id));
-    }
-    assert_eq!(READS.load(Ordering::Relaxed), 0);
 }
 
 #[test]
@@ -633,7 +605,7 @@ fn a_keyspace_of_python_has_the_types_of_its_rust_counterpart() {
     fn is_shared<K: KeyType, V: ValueType>(names: [&str; 2]) -> bool {
         let db = Db::temporary().unwrap();
         strandline::bindings::keyspace_of_types(&db, "shared", names, false, true).unwrap();
-        db.typed_keyspace::<K, V>("shared").is_ok()
+        db.existing_keyspace::<K, V>("shared").is_ok()
     }
 
     assert!(is_shared::<strandline::Bytes, strandline::Bytes>(["Bytes", "Bytes"]));

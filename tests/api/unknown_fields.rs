@@ -4,7 +4,6 @@
 //! must refuse the writes that would erase it. `keys::losses` has the rules.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_lite::future::block_on;
 use serde::de::DeserializeOwned;
@@ -130,26 +129,20 @@ fn a_field_from_before_the_schema_is_not_erased() {
 
 #[test]
 fn a_put_reads_nothing_unless_its_type_lacks_a_field() {
-    static READS: AtomicUsize = AtomicUsize::new(0);
-
-    fn counted<'de, D: serde::Deserializer<'de>>(input: D) -> Result<u64, D::Error> {
-        READS.fetch_add(1, Ordering::Relaxed);
-        u64::deserialize(input)
-    }
-
     #[derive(Default, Serialize, Deserialize)]
     struct Account {
-        #[serde(deserialize_with = "counted", alias = "balance")]
+        #[serde(alias = "balance")]
         funds: u64,
         deposits: u64,
         parent: Option<Box<Account>>,
     }
 
-    let accounts = upgraded_in_part().0.typed_keyspace::<u8, Account>("accounts").unwrap();
+    // A put that read this value would be refused.
+    let (db, old) = upgraded_in_part();
+    let accounts = db.typed_keyspace::<u8, Account>("accounts").unwrap();
+    db.raw_keyspace("accounts").unwrap().unwrap().put([1], "junk").unwrap();
+    assert!(matches!(old.put(1, CHANGED), Err(Error::WrongType { .. })));
     accounts.put(1, Account::default()).unwrap();
-    READS.store(0, Ordering::Relaxed);
-    accounts.put(1, Account::default()).unwrap();
-    assert_eq!(READS.load(Ordering::Relaxed), 0);
 }
 
 #[test]
@@ -201,7 +194,7 @@ fn a_value_does_not_lose_a_field_by_moving_in_one_commit() {
 }
 
 #[test]
-fn a_value_does_not_lose_a_field_by_moving_in_several_commits() {
+fn a_read_of_an_unknown_field_prevents_only_a_conversion() {
     let reads: [fn(&Db, &Accounts) -> bool; 8] = [
         |_, accounts| accounts.get(1).is_ok(),
         |_, accounts| block_on(accounts.get_async(1)).is_ok(),
@@ -222,11 +215,12 @@ fn a_value_does_not_lose_a_field_by_moving_in_several_commits() {
         assert!(read(&db, &accounts));
 
         let archive: Accounts = db.typed_keyspace("archive").unwrap();
-        assert!(is_refused(archive.put(1, CHANGED)));
-        assert!(is_refused(db.ingest().put(&archive, 1, CHANGED)));
+        let copy = old::Account { balance: STORED.balance };
+        assert!(is_refused(db.ingest().put(&archive, 1, &copy)));
 
-        accounts.put(3, CHANGED).unwrap();
-        assert!(is_refused(accounts.delete(1)));
+        archive.put(1, CHANGED).unwrap();
+        accounts.put(3, copy).unwrap();
+        accounts.delete(1).unwrap();
     }
 }
 

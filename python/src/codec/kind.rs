@@ -86,6 +86,22 @@ where
     })
 }
 
+/// Converts a number, unless that rounds it, as it does an `int` of more than 53 bits.
+fn float(object: &Bound<'_, PyAny>) -> Result<f64> {
+    match object.extract::<f64>() {
+        Ok(number)
+            if object.is_instance_of::<PyFloat>() || number.is_nan() || object.eq(number)? =>
+        {
+            Ok(number)
+        }
+        Err(error) if !error.is_instance_of::<PyOverflowError>(object.py()) => Err(error.into()),
+        _ => Err(Failure::invalid(format!(
+            "this {} would be rounded as a float; convert it with `float()` if that is intended",
+            type_name(object)
+        ))),
+    }
+}
+
 fn append<K>(key: impl AsKey<K>, out: &mut Vec<u8>) -> Result<()> {
     let encoded = key.to_key()?;
     if out.is_empty() {
@@ -166,7 +182,7 @@ impl Kind {
                 append::<Vec<u8>>(&*contents(key)?.ok_or_else(|| self.mismatch(key))?, out)
             }
             Kind::Bool => append::<bool>(self.cast::<PyBool>(key)?.is_true(), out),
-            Kind::Float => match key.extract::<f64>()? {
+            Kind::Float => match float(key)? {
                 number if number.is_nan() => Err(Failure::invalid("a key cannot be NaN")),
                 // The sum turns -0.0 into 0.0, which is the same key in Python.
                 number => append::<f64>(number + 0.0, out),
@@ -190,7 +206,7 @@ impl Kind {
     pub(super) fn coerce<'py>(&self, value: &Bound<'py, PyAny>) -> Result<Bound<'py, PyAny>> {
         let is_accepted = match self {
             Kind::Integer(integer) => return integer.coerce(value),
-            Kind::Float => return Ok(PyFloat::new(value.py(), value.extract()?).into_any()),
+            Kind::Float => return Ok(PyFloat::new(value.py(), float(value)?).into_any()),
             Kind::Text => value.is_instance_of::<PyString>(),
             Kind::Bytes => contents(value)?.is_some(),
             Kind::Bool => value.is_instance_of::<PyBool>(),

@@ -17,6 +17,7 @@ use pyo3::types::{PyByteArray, PyBytes, PyMemoryView, PyString};
 use strandline::{Error, Value, bindings};
 
 use self::kind::Kind;
+pub(crate) use self::msgpack::byte_vec;
 use crate::errors::{Failure, Result};
 
 /// The name of the type of keys and values that are stored as they are.

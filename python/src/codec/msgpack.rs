@@ -1,13 +1,15 @@
 //! Converts between Python's objects and MessagePack, which is what Rust stores as typed values.
 //!
 //! A struct is a map with the names of its fields, and so a `dict`. A tuple is read back as a list,
-//! except as the key of a `dict`.
+//! except as the key of a `dict`. Rust tells a sequence of `u8` from a binary string, so the former
+//! is read as a `ByteVec`, a subclass of `bytes` that is written in the same form again.
 
 use std::fmt;
 
 use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
+use pyo3::sync::PyOnceLock;
+use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple, PyType};
 use rmp::encode::{self, ByteBuf};
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
@@ -19,6 +21,11 @@ const DEPTH_MAX: usize = 128;
 
 /// The type of the extension in which Rust stores a sequence of `u8`. See `docs/format/library.md`.
 const PACKED: i8 = 0x7f;
+
+pub(crate) fn byte_vec(py: Python<'_>) -> PyResult<&Bound<'_, PyType>> {
+    static CLASS: PyOnceLock<Py<PyType>> = PyOnceLock::new();
+    CLASS.import(py, "strandline._types", "ByteVec")
+}
 
 pub(super) fn encode(value: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> {
     let mut out = ByteBuf::with_capacity(128);
@@ -59,7 +66,12 @@ fn append(value: &Bound<'_, PyAny>, depth: usize, out: &mut ByteBuf) -> PyResult
     } else if let Ok(tuple) = value.cast::<PyTuple>() {
         append_array(tuple.iter(), depth, out)?;
     } else if let Some(bytes) = contents(value)? {
-        let _ = encode::write_bin(out, &bytes);
+        if value.is_instance(byte_vec(value.py())?)? {
+            let _ = encode::write_ext_meta(out, bytes.len() as u32, PACKED);
+            out.as_mut_vec().extend_from_slice(&bytes);
+        } else {
+            let _ = encode::write_bin(out, &bytes);
+        }
     } else {
         return Err(PyTypeError::new_err(format!(
             "MessagePack cannot store {}; convert it, or use `PICKLE` or a `Codec`",
@@ -140,7 +152,9 @@ impl<'de, 'py> Visitor<'de> for Seed<'py> {
         source: D,
     ) -> Result<Self::Value, D::Error> {
         match <(i8, &[u8])>::deserialize(source)? {
-            (PACKED, bytes) => self.visit_bytes(bytes),
+            (PACKED, bytes) => {
+                byte_vec(self.py).and_then(|class| class.call1((bytes,))).map_err(de::Error::custom)
+            }
             (kind, _) => Err(de::Error::custom(format!("the extension {kind} is unknown"))),
         }
     }
@@ -158,7 +172,12 @@ impl<'de, 'py> Visitor<'de> for Seed<'py> {
         while let Some((key, value)) =
             source.next_entry_seed(Seed { is_key: true, ..self }, self)?
         {
+            // `1`, `1.0` and `True` are three keys in Rust.
+            let len = dict.len();
             dict.set_item(key, value).map_err(de::Error::custom)?;
+            if dict.len() == len {
+                return Err(de::Error::custom("a map has two keys that are equal in Python"));
+            }
         }
         Ok(dict.into_any())
     }

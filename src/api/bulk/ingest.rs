@@ -212,7 +212,7 @@ impl Ingestion {
             return Err(Error::InvalidArgument(reason));
         }
 
-        let keys = Bounds::of(&range)?;
+        let keys = keyspace.bounds_of(&range)?;
         let begin = || DeletedRanges::begin(self.db.store());
         let first = self.deleted.is_none().then(begin).transpose()?;
         self.add(keyspace, Extent::Range, |batch| batch.delete_range(keyspace, range))?;

@@ -10,10 +10,10 @@ use strandline_engine::{KeyspaceId, Range, Read, Rename, Renaming, keyspace_crea
 use super::temporary::Temporary;
 use crate::api::handles::closure;
 use crate::api::handles::schemas;
-use crate::commit::{Action, Write};
+use crate::commit::{Action, OnConflict, Write};
 use crate::keys::layout::Layout;
 use crate::upkeep::cleaning::abandoned;
-use crate::{Bytes, Db, Error, KeyType, Keyspace, Result, ValueType};
+use crate::{Bytes, Db, Error, KeyType, Keyspace, Result, Transaction, ValueType};
 
 /// A renaming gives up after this many conflicts with other changes of the same names.
 const ATTEMPTS_MAX: usize = 1000;
@@ -137,6 +137,52 @@ impl Db {
         })?;
         copy.hand_over();
         Ok(())
+    }
+
+    /// Puts a new keyspace with the types of `wanted` in the place of an empty one, which fails the
+    /// handles of the earlier types on every node. Returns whether the name must be opened again.
+    pub(crate) fn replace_if_empty(
+        &self,
+        id: KeyspaceId,
+        found: &Layout,
+        wanted: &Layout,
+    ) -> Result<bool> {
+        let store = self.store();
+        let Some(layout) = found.successor(wanted).filter(|_| !store.is_read_only()) else {
+            return Ok(false);
+        };
+
+        // The swap commits as this transaction, so a put in the meantime makes it conflict. Only a
+        // transaction with a write has its reads validated, but the deletion itself is dropped.
+        let old: Keyspace = self.handle(id, found.clone());
+        let mut tx = Transaction::of(store, store.writer()?.begin());
+        match tx.iter(&old).next() {
+            None => tx.delete(&old, "")?,
+            Some(pair) => {
+                return Ok(matches!(
+                    pair,
+                    Err(Error::KeyspaceReplaced { .. } | Error::KeyspaceDropped { .. })
+                ));
+            }
+        }
+
+        let new = Temporary::create(self, &layout)?;
+        let first = Rename { keyspace: new.id(), from: new.name(), to: &layout.encode() };
+        let second =
+            Rename { keyspace: id, from: found.name(), to: &found.renamed(new.name()).encode() };
+        let action = Action::Entry(Renaming { first, second: Some(second) }.encode()?);
+        store.writer()?.role().expect_renaming();
+        let (_open, write) = tx.into_write(OnConflict::Wait)?;
+        match store.commit(Write { reads: write.reads, ..Write::durable(action) }) {
+            Err(Error::Conflict) => return Ok(true),
+            outcome => outcome?,
+        };
+
+        // If this fails, the background job drops the keyspace, whose name is a temporary one.
+        let _ = store
+            .commit(Write::durable(Action::DropKeyspace(id)))
+            .and_then(|_| schemas::delete(store, id));
+        Ok(true)
     }
 
     /// Copies the rows as they are stored. The target is opened as plain bytes without expiry, so

@@ -11,6 +11,7 @@ use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, Visitor};
 use serde::{Deserialize, Serialize};
 
 use super::definition::Definition;
+use crate::keys::layout::split_first;
 use crate::keys::schema::Schema;
 use crate::keys::schema::shape::{Kind, Shape};
 use crate::keys::typed::{key_decoder, value};
@@ -73,15 +74,15 @@ pub struct RecordedTypes {
     key: Option<Shape>,
     value_name: String,
     is_message_pack: bool,
-    /// Only the values of Rust's types have recorded fields.
-    has_fields: bool,
+    /// Only the values of Rust's types have a recorded shape.
+    has_shape: bool,
 }
 
 impl RecordedTypes {
     /// Interprets `definition`. Fails if a later version has written its schema.
     pub fn of(definition: &Definition) -> Result<Self> {
         let schema = definition.schema.as_deref().map(Schema::decode).transpose()?;
-        let Schema { key, fields } = schema.unwrap_or_default();
+        let Schema { key, fields, facts } = schema.unwrap_or_default();
         let (key_name, value_name) = match definition.types.as_deref() {
             None => (BYTES, BYTES),
             // Names that were too long are recorded as a hash.
@@ -92,10 +93,10 @@ impl RecordedTypes {
             Kind::Opaque => (key_name != BYTES).then(|| shape_of_name(key_name)),
             _ => Some(key),
         };
-        let has_fields = !fields.is_empty();
+        let has_shape = !fields.is_empty() || !facts.is_empty();
         let is_standard = shape_of_name(value_name).kind != Kind::Opaque;
-        let is_message_pack = is_standard || has_fields || value_name == MESSAGE_PACK;
-        Ok(Self { key, value_name: value_name.into(), is_message_pack, has_fields })
+        let is_message_pack = is_standard || has_shape || value_name == MESSAGE_PACK;
+        Ok(Self { key, value_name: value_name.into(), is_message_pack, has_shape })
     }
 
     /// The recorded name of the values' type. It is empty if it is unknown.
@@ -164,8 +165,8 @@ impl RecordedTypes {
             return None;
         }
         Self::fault_of_message_pack(value).or_else(|| {
-            // With fields, the name is that of a program's own type.
-            let name = if self.has_fields { "" } else { self.value_name() };
+            // With a shape, the name is that of a program's own type.
+            let name = if self.has_shape { "" } else { self.value_name() };
             with_scalar!(name, T => fault_as::<T>(value), _ => None)
         })
     }
@@ -202,16 +203,6 @@ fn scalar_name(shape: &Shape) -> &str {
     }
 }
 
-/// Splits a list of types at its first comma outside of all brackets.
-fn split_first(names: &str) -> Option<(&str, &str)> {
-    let mut depth = 0;
-    let (first, rest) = names.split_once(|letter| {
-        depth += i32::from("(<[".contains(letter)) - i32::from(")>]".contains(letter));
-        letter == ',' && depth == 0
-    })?;
-    Some((first, rest.trim_start()))
-}
-
 fn shapes_of_names(mut names: &str) -> Vec<Shape> {
     let mut shapes = Vec::new();
     while !names.is_empty() {
@@ -245,7 +236,7 @@ fn shape_of_name(name: &str) -> Shape {
     } else {
         (Kind::Opaque, Vec::new())
     };
-    Shape { kind, names: Vec::new(), parts }
+    Shape::new(kind, parts)
 }
 
 /// Decodes a part of a key by its shape, and discards it.

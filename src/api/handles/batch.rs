@@ -72,7 +72,7 @@ impl Batch {
 
     /// Returns a batch in which sorted keys with the same time to live have sorted index rows.
     pub(crate) fn for_ingestion(store: Arc<Store>) -> Self {
-        Self { spreads_index: false, ..Self::new(store) }
+        Self { spreads_index: false, fields: FieldCheck::for_ingestion(), ..Self::new(store) }
     }
 
     pub(super) fn store(&self) -> &Arc<Store> {
@@ -243,7 +243,7 @@ impl Batch {
         keyspace: &Keyspace<K, V>,
         range: impl KeyRange<K>,
     ) -> Result<()> {
-        self.write(keyspace, Edit::DeleteRange(Bounds::of(&range)?))
+        self.write(keyspace, Edit::DeleteRange(keyspace.bounds_of(&range)?))
     }
 
     /// Deletes all keys that start with `prefix`, like [`delete_range`](Batch::delete_range).

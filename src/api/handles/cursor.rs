@@ -118,9 +118,14 @@ impl<K: KeyType, V: ValueType> Cursor<K, V> {
     }
 
     /// Returns the key of the row at which a seek for `key` starts.
-    fn row_key(&self, key: &impl AsKey<K>) -> Result<Vec<u8>> {
-        let key = seek_key(key)?;
-        Ok(self.scan.as_ref().map_err(Error::clone)?.layout().row_key(key).into_owned())
+    fn row_key(&mut self, key: &impl AsKey<K>) -> Result<Vec<u8>> {
+        let scan = self.scan.as_mut().map_err(|error| Error::clone(error))?;
+        let key = seek_key(key, &mut |prefix| {
+            self.direction = None;
+            scan.restart(scan.layout().row_bounds(Bounds::of_prefix(prefix)).within(&self.rows));
+            scan.advance(Direction::Forward)
+        })?;
+        Ok(scan.layout().row_key(key).into_owned())
     }
 
     fn step(&mut self, direction: Direction) -> Result<Option<Pair<K, V>>> {

@@ -1,8 +1,10 @@
-//! Refuses the writes that would erase a stored field. `keys::losses` has the rules.
+//! Refuses the writes that would lose a part of a stored value (see `keys::losses`). Besides a put,
+//! that can be a *move*: one batch deletes the value, and puts another of its type.
 
 use std::any::TypeId;
 use std::sync::Arc;
 
+use smallvec::SmallVec;
 use strandline_engine::{KeyspaceId, Read};
 
 use super::batch::Edit;
@@ -12,7 +14,7 @@ use crate::keys::losses::Risk;
 use crate::keys::overlay::{Layered, Overlay};
 use crate::keys::range::Bounds;
 use crate::store::Store;
-use crate::{Error, Keyspace, Result};
+use crate::{Keyspace, Result};
 
 /// At this many deletions, a batch reads them after all, because an ingestion can have any number.
 const DELETED_MAX: usize = 4096;
@@ -20,11 +22,12 @@ const DELETED_MAX: usize = 4096;
 /// The state of the check, from the earlier writes in a batch.
 #[derive(Default)]
 pub(super) struct FieldCheck {
-    /// The types with fields of which a value was put.
-    put: Vec<TypeId>,
+    /// The guarded types of which a value was put.
+    put: SmallVec<[TypeId; 1]>,
     /// The deletions that become moves if a value of their type is put. They are not read before.
     deleted: Vec<Deletion>,
     has_caught_up: bool,
+    is_ingestion: bool,
 }
 
 struct Deletion {
@@ -41,7 +44,11 @@ struct Target {
 }
 
 impl FieldCheck {
-    /// Fails if `edit` would erase a field. A transaction passes its `snapshot`. Returns whether
+    pub(super) fn for_ingestion() -> Self {
+        Self { is_ingestion: true, ..Self::default() }
+    }
+
+    /// Fails if `edit` would lose something. A transaction passes its `snapshot`. Returns whether
     /// the keyspace is known to be at risk, so that the result depends on the stored values.
     #[inline]
     pub(super) fn check<K, V>(
@@ -54,37 +61,40 @@ impl FieldCheck {
         let layout = keyspace.layout();
         let Some(guard) = layout.guard() else { return Ok(false) };
         let id = keyspace.id_in(store)?;
-        let value_type = guard.value_type();
+        let value_type = guard.value_type;
 
-        let [lost_here, lost_elsewhere] = store.losses().of(value_type, id);
-        let risk = if lost_here.is_some() { Risk::Known } else { schemas::risk(store, id, guard)? };
-        let target = |keys| Target { id, layout: Arc::clone(layout), keys, risk };
-        let mut reader = Reader { store, snapshot, has_caught_up: &mut self.has_caught_up };
+        // A conversion ingests into another keyspace, and then drops the whole source.
+        let puts = matches!(edit, Edit::Put(..));
+        let is_source = |other| other != id && store.check_keyspace(other).is_ok();
+        if puts
+            && self.is_ingestion
+            && let Some(error) = store.losses().of(value_type, is_source)
+        {
+            return Err(error);
+        }
 
-        let deleted = match edit {
-            Edit::Put(key, ..) => {
-                if risk != Risk::None || lost_elsewhere.is_some() {
-                    // A migration fills another keyspace, and then drops the whole source.
-                    let is_new = !reader.check(&target(Bounds::of_key(key)))?;
-                    if let Some(source) = lost_elsewhere.filter(|_| is_new) {
-                        return Err(source.error);
-                    }
-                }
-                self.add_put(store, snapshot, value_type)?;
-                None
+        let has_lost = store.losses().of(value_type, |other| other == id).is_some();
+        let risk = if has_lost { Risk::Known } else { schemas::risk(store, id, guard)? };
+        let keys = match edit {
+            Edit::Put(key, ..) | Edit::Delete(key) => {
+                (risk != Risk::None).then(|| Bounds::of_key(key))
             }
-            Edit::Delete(key) => (risk != Risk::None).then(|| Bounds::of_key(key)),
             // Scanning a range is too costly for a mere suspicion.
             Edit::DeleteRange(bounds) => (risk == Risk::Known).then(|| bounds.clone()),
         };
 
-        if let Some(target) = deleted.map(target) {
-            if self.put.contains(&value_type) || lost_here.is_some_and(|source| source.is_copied) {
+        let has_put = self.put.contains(&value_type);
+        if let Some(target) = keys.map(|keys| Target { id, layout: Arc::clone(layout), keys, risk })
+        {
+            if puts || has_put {
                 Reader { store, snapshot, has_caught_up: &mut self.has_caught_up }
                     .check(&target)?;
             } else {
                 self.defer(store, snapshot, Deletion { value_type, target });
             }
+        }
+        if puts && !has_put {
+            self.add_put(store, snapshot, value_type)?;
         }
         Ok(risk == Risk::Known)
     }
@@ -113,15 +123,12 @@ impl FieldCheck {
         snapshot: Option<&Layered>,
         value_type: TypeId,
     ) -> Result<()> {
-        if !self.put.contains(&value_type) {
-            let mut reader = Reader { store, snapshot, has_caught_up: &mut self.has_caught_up };
-            for deletion in self.deleted.iter().filter(|one| one.value_type == value_type) {
-                reader.check(&deletion.target)?;
-            }
-            self.deleted.retain(|deletion| deletion.value_type != value_type);
-            self.put.push(value_type);
+        let mut reader = Reader { store, snapshot, has_caught_up: &mut self.has_caught_up };
+        for deletion in self.deleted.iter().filter(|one| one.value_type == value_type) {
+            reader.check(&deletion.target)?;
         }
-        store.losses().note_put(value_type);
+        self.deleted.retain(|deletion| deletion.value_type != value_type);
+        self.put.push(value_type);
         Ok(())
     }
 }
@@ -133,12 +140,12 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Fails if a value of `target` has an unknown field. Returns whether there is any value.
-    fn check(&mut self, target: &Target) -> Result<bool> {
+    /// Fails if a value of `target` would lose something.
+    fn check(&mut self, target: &Target) -> Result<()> {
         let Target { id, layout, keys, risk } = target;
         let guard = layout.guard().expect("only a guarded keyspace is checked");
         if keys.is_empty() {
-            return Ok(false);
+            return Ok(());
         }
 
         let latest;
@@ -151,15 +158,11 @@ impl Reader<'_> {
         };
 
         let now_ms = if layout.expires() { self.store.now_ms() } else { 0 };
-        let mut has_any = false;
         for row in layout.row_bounds(keys.clone()).pairs(state as &dyn Read, *id) {
             let Some((_, value)) = layout.live(row?.1, now_ms)? else { continue };
-            if let Some(field) = guard.unknown_field(value) {
-                return Err(Error::UnknownField { keyspace: layout.name().into(), field });
-            }
-            has_any = true;
+            guard.check(value, *id, layout.name(), self.store.losses())?;
         }
-        Ok(has_any)
+        Ok(())
     }
 
     /// The program may have read the value through another node, which was ahead of this one. A

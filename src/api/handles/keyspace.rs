@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_engine as engine;
-use strandline_engine::{KeyspaceId, Range};
+use strandline_engine::{KeyspaceId, Range, Read};
 
 use super::retry::transact;
 use super::schemas::Unrecorded;
@@ -104,6 +104,15 @@ impl<K, V> Keyspace<K, V> {
 
     pub(crate) fn store(&self) -> &Arc<Store> {
         &self.store
+    }
+
+    /// Encodes `range`, or fails if it could hold the wrong keys.
+    #[inline]
+    pub(crate) fn bounds_of(&self, range: &impl KeyRange<K>) -> Result<Bounds> {
+        Bounds::of(range, &mut |prefix| {
+            let rows = self.layout.row_bounds(Bounds::of_prefix(prefix)).to_range();
+            Ok(self.store.engine()?.view().range(self.id, rows).next().transpose()?.is_some())
+        })
     }
 
     /// Returns the keyspace's number, which is meaningful only in its own store.
@@ -317,7 +326,7 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
         let cancel = self.store.engine()?.cancel_token();
         self.store.writer()?.role().check_writable()?;
         self.check_exists()?;
-        if self.layout.expires() && Bounds::of(&range)? == Bounds::default() {
+        if self.layout.expires() && self.bounds_of(&range)? == Bounds::default() {
             orphans::run(&**self.store.writer()?, self.id, &cancel)?;
         }
         Ok(self.store.engine()?.compact_range_until(self.id, &self.rows_of(&range)?, &cancel)?)
@@ -352,13 +361,13 @@ impl<K: KeyType, V: ValueType> Keyspace<K, V> {
     pub fn estimate_count(&self, range: impl KeyRange<K>) -> Result<u64> {
         let view = self.store.view()?;
         self.check_exists()?;
-        let rows = self.layout.row_bounds(Bounds::of(&range)?).to_range();
+        let rows = self.layout.row_bounds(self.bounds_of(&range)?).to_range();
         Ok(view.estimate_count(self.id, &rows)?)
     }
 
     /// Returns the rows that hold `range`. The whole keyspace includes its index of deadlines.
     fn rows_of(&self, range: &impl KeyRange<K>) -> Result<Range> {
-        let bounds = Bounds::of(range)?;
+        let bounds = self.bounds_of(range)?;
         let is_all = bounds.start.is_empty() && bounds.end.is_none();
         Ok(if is_all { Range::all() } else { self.layout.row_bounds(bounds).to_range() })
     }

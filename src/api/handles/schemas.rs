@@ -1,28 +1,29 @@
 //! Compares the types of a new handle with the [schema](crate::keys::schema) of its keyspace, and
 //! records them there.
 //!
-//! The schema is changed in a transaction, so of two programs with incompatible keys that open a
-//! new keyspace at the same time, only one succeeds. A handle puts nothing before that commit, so
-//! the schema precedes every pair of the handle in the log. If a full disk refuses the commit, the
-//! handle's first put makes it. A command cannot, and has the schema among its own writes instead.
+//! The schema is changed in a transaction, so two programs that open a keyspace at the same time
+//! cannot both record incompatible types. A handle puts nothing before that commit, so the schema
+//! precedes every pair of the handle in the log. If a full disk refuses the commit, the handle's
+//! first put makes it. A command cannot, and has the schema among its own writes instead.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use strandline_engine::KeyspaceId;
+use strandline_engine::{KeyspaceId, Read};
 
 use crate::commit::{Action, INTERNAL_KEYSPACE, OnConflict, Write};
 use crate::keys::layout::Layout;
-use crate::keys::losses::{Guard, Risk};
-use crate::keys::schema::shape::Shape;
+use crate::keys::losses::{Guard, Loss, Risk};
+use crate::keys::range::Bounds;
+use crate::keys::schema::shape::{Kind, Shape};
 use crate::keys::schema::{ANYWHERE, Schema, is_standard};
 use crate::store::Store;
-use crate::{
-    Batch, Durability, Error, KeyType, Keyspace, Result, Snapshot, Transaction, Value, ValueType,
-};
+use crate::{Batch, Durability, Error, KeyType, Keyspace, Result, Transaction, Value, ValueType};
 
-/// A keyspace without a schema is compared with its types by reading up to this many pairs, and
-/// about this many bytes, from each of its ends.
+/// A type that is new to a keyspace is tried on up to this many pairs, and about this many bytes,
+/// from each of its ends. A recorded key type is tried on a few, because its shape does not show
+/// what it makes of a text.
+const FEW: usize = 4;
 const SAMPLE_LEN_MAX: usize = 512;
 const SAMPLE_SIZE_MAX: usize = 2 << 20;
 
@@ -78,54 +79,72 @@ impl Unrecorded {
     }
 
     fn added_to(&self, row: Option<&[u8]>, name: &str) -> Result<Option<Schema>> {
-        merged(row, &self.schema, |difference| misread(name, &difference))
+        merged(row, &self.schema, |difference| misread(name, "keys", &difference))
     }
 }
 
-/// Fails if `K` would misread the keys of the keyspace. Otherwise this records the types, and
-/// returns the layout for a handle, with what remains to be recorded. The store must have caught
-/// up.
+/// Fails if `K` or `V` would misread the pairs of the keyspace. Otherwise this records the types,
+/// and returns the layout for a handle, with what remains to be recorded. The store must have
+/// caught up.
 pub(crate) fn adopt<K: KeyType, V: ValueType>(
     store: &Arc<Store>,
     id: KeyspaceId,
     layout: Layout,
 ) -> Result<(Layout, Option<Unrecorded>)> {
-    let value_shape = if is_standard::<V>() { None } else { V::value_shape() };
-    let guard = value_shape.filter(|shape| shape.has_fields()).map(|shape| Guard::new::<V>(&shape));
-    if guard.is_none() && is_standard::<K>() {
+    // The names of Rust's own types say everything, unless the program has replaced them.
+    let name = layout.name();
+    let has_own_names = layout.check(&Layout::new::<K, V>(name, false)).is_ok();
+    let is_key_known = has_own_names && is_standard::<K>();
+    let values = if has_own_names && is_standard::<V>() { None } else { V::describe_value() };
+    if values.is_none() && (is_key_known || K::describe_key().is_none()) {
         return Ok((layout, None));
     }
 
-    let layout = layout.with_guard(guard);
-    let unrecorded = record::<K>(store, id, &layout)?;
-    Ok((layout, unrecorded))
-}
+    let extend = |row: Option<&[u8]>, own: &Schema| {
+        if let (Some(row), Some(values)) = (row, &values) {
+            let checked = Schema::decode(row)?.check_values(&values.shape);
+            checked.map_err(|difference| misread(name, "values", &difference))?;
+        }
+        merged(row, own, |difference| misread(name, "keys", &difference))
+    };
+    let mut own =
+        values.as_ref().map(|values| Schema::of_values(&values.shape)).unwrap_or_default();
+    own.key = K::describe_key().map(|key| key.shape.clone()).unwrap_or_default();
+    let row = read_row(store, id)?;
+    extend(row.as_deref(), &own)?;
 
-fn record<K: KeyType>(
-    store: &Arc<Store>,
-    id: KeyspaceId,
-    layout: &Layout,
-) -> Result<Option<Unrecorded>> {
-    let key = K::key_shape().unwrap_or_default();
-    let extend = |row: Option<&[u8]>| extended::<K>(store, id, layout, &key, row);
-    let mut recorded = Ok(None);
-    if let Some(schema) = extend(read_row(store, id)?.as_deref())?
-        && !store.is_read_only()
-    {
-        // If there is still no row, the pairs need not be sampled again.
-        let change =
-            |row: Option<&[u8]>| if row.is_some() { extend(row) } else { Ok(Some(schema.clone())) };
-        recorded = match reserve_internal_keyspace(store).and_then(|()| update(store, id, change)) {
+    // The pairs may be older than the schema. A type that cannot read them all is not recorded,
+    // because that could lock out the program that has written them.
+    let old = row.as_deref().map(Schema::decode).transpose()?.unwrap_or_default();
+    let sample = Sample { store, id, layout: &layout, old: &old };
+    if !is_key_known && !sample.has_keys_of::<K>()? {
+        own.key = Shape::default();
+    }
+    let is_doubtful = !own.facts.is_subset(&old.facts) && !sample.has_values_of::<V>(&mut own)?;
+    if is_doubtful {
+        own.forget_kinds();
+    }
+
+    let mut unrecorded = None;
+    if extend(row.as_deref(), &own)?.is_some() && !store.is_read_only() {
+        let change = |row: Option<&[u8]>| extend(row, &own);
+        match reserve_internal_keyspace(store).and_then(|()| update(store, id, change)) {
             // A program must be able to open a keyspace on a full disk, to delete from it.
-            Err(Error::DiskFull(_)) => Ok(Some(Unrecorded::new(store, schema))),
-            outcome => outcome.map(|()| None),
-        };
+            Err(Error::DiskFull(_)) => unrecorded = Some(Unrecorded::new(store, own)),
+            outcome => outcome?,
+        }
     }
 
-    if layout.guard().is_some() {
-        store.losses().note_opening();
-    }
-    recorded
+    store.losses().note_opening();
+    store.losses().read_schema.get_or_init(|| {
+        let store = Arc::downgrade(store);
+        Box::new(move |id| {
+            let row = read_row(&*store.upgrade().ok_or(Error::Closed)?, id)?;
+            row.map_or_else(|| Ok(Schema::default()), |row| Schema::decode(&row))
+        })
+    });
+    let values = values.filter(|values| is_doubtful || values.can_lose());
+    Ok((layout.with_guard(values.map(|values| Guard::new::<V>(&values, is_doubtful))), unrecorded))
 }
 
 /// A replicated store keeps its own rows in the first keyspace after the default one. A local
@@ -139,77 +158,110 @@ pub(crate) fn reserve_internal_keyspace(store: &Store) -> Result<()> {
     Ok(())
 }
 
-/// Returns the schema in `row` with what the handle's types add to it, unless they add nothing.
-fn extended<K: KeyType>(
-    store: &Arc<Store>,
-    id: KeyspaceId,
-    layout: &Layout,
-    key: &Shape,
-    row: Option<&[u8]>,
-) -> Result<Option<Schema>> {
-    let old = row.map(Schema::decode).transpose()?;
-    let mut new = old.clone().unwrap_or_default();
-    new.fields.extend(layout.guard().into_iter().flat_map(|guard| guard.fields().iter().cloned()));
-
-    let misread = |difference: String| misread(layout.name(), &difference);
-
-    // The pairs may be older than the schema. A type that cannot decode all their keys is not
-    // recorded, because that could lock out the program that has written them.
-    let is_first_key = new.key == Shape::default() && *key != Shape::default();
-    let needs_sample = (old.is_none() || is_first_key) && !store.is_read_only();
-    if !needs_sample || sample::<K>(store, id, layout, &mut new).map_err(misread)? {
-        new.key.merge(key, "key").map_err(misread)?;
-    }
-    Ok((old.as_ref() != Some(&new)).then_some(new))
-}
-
-fn misread(keyspace: &str, difference: &str) -> Error {
+fn misread(keyspace: &str, subject: &str, difference: &str) -> Error {
     Error::WrongType {
         keyspace: keyspace.into(),
         reason: format!(
-            "its keys would be misread, because {difference}; open it with the earlier key type, \
-             or convert it: copy its pairs from that type to a new keyspace, and call \
-             `Db::swap_keyspaces`"
+            "its {subject} would be misread, because {difference}; otherwise open it with the \
+             earlier type, or convert it: copy its pairs from that type to a new keyspace, and \
+             call `Db::swap_keyspaces`"
         ),
     }
 }
 
-/// Adds the unknown fields of some stored values to `schema`. Returns whether all their keys
-/// decode, and fails if none does.
-fn sample<K: KeyType>(
-    store: &Arc<Store>,
+/// Tries the types of a new handle on some stored pairs.
+struct Sample<'a> {
+    store: &'a Store,
     id: KeyspaceId,
-    layout: &Layout,
-    schema: &mut Schema,
-) -> Result<bool, String> {
-    let raw: Keyspace = Keyspace::new(Arc::clone(store), id, Arc::new(layout.clone()));
-    let snapshot = Snapshot::new(Arc::clone(store), store.view());
-    let ends: [&mut dyn Iterator<Item = _>; 2] =
-        [&mut snapshot.iter(&raw), &mut snapshot.iter(&raw).rev()];
+    layout: &'a Layout,
+    old: &'a Schema,
+}
 
-    let mut has_decoded = false;
-    let mut failure = None;
-    for end in ends {
-        // The reads that need a corrupt pair report it.
-        let mut size = 0;
-        for (key, value) in end.take(SAMPLE_LEN_MAX).map_while(Result::ok) {
-            size += key.len() + value.len();
-            match K::decode_key(key, layout.name()) {
-                Err(Error::WrongType { reason, .. }) => failure = Some(reason),
-                _ => has_decoded = true,
-            }
-
-            let unknown = layout.guard().and_then(|guard| guard.unknown_field(value));
-            schema.fields.extend(unknown.map(|name| format!("{ANYWHERE}{name}")));
-            if size >= SAMPLE_SIZE_MAX {
-                break;
+impl Sample<'_> {
+    /// Returns up to `len` pairs from each end of the keys with this `prefix`.
+    fn pairs(&self, prefix: &[u8], len: usize) -> Result<Vec<(Vec<u8>, Value)>> {
+        let view = self.store.engine()?.view();
+        let rows = self.layout.row_bounds(Bounds::of_prefix(prefix)).to_range();
+        let mut pairs = Vec::new();
+        for end in [rows.clone(), rows.backward()] {
+            // The reads that need a corrupt pair report it.
+            let mut size = 0;
+            for (key, row) in view.range(self.id, end).take(len).map_while(Result::ok) {
+                size += key.len() + row.len();
+                let value = self.layout.split(row).ok().map(|(_, value)| value);
+                pairs.extend(self.layout.key_of(key).zip(value));
+                if size >= SAMPLE_SIZE_MAX {
+                    break;
+                }
             }
         }
+        Ok(pairs)
     }
 
-    match failure {
-        Some(reason) if !has_decoded => Err(format!("they do not decode ({reason})")),
-        failure => Ok(failure.is_none()),
+    /// Returns whether the shape of `K` may be recorded. Fails if lookups would miss stored keys.
+    fn has_keys_of<K: KeyType>(&self) -> Result<bool> {
+        let is_new = self.old.key == Shape::default();
+        let own = K::describe_key().unwrap_or_default();
+
+        // Each variant can hold another type. An earlier version need not decode the later ones.
+        let prefixes = if own.shape.kind == Kind::Enum && !is_new {
+            (2..=u8::MAX).take(own.shape.parts.len()).map(|tag| vec![tag]).collect()
+        } else {
+            vec![Vec::new()]
+        };
+
+        let mut has_all = true;
+        for prefix in prefixes.iter().filter(|_| own.shape != Shape::default()) {
+            let pairs = self.pairs(prefix, if is_new { SAMPLE_LEN_MAX } else { FEW })?;
+            let found: Vec<_> = pairs.iter().map(|(key, _)| K::is_found_again(key)).collect();
+            let difference = match found.iter().find_map(|found| found.as_ref().err()) {
+                _ if found.contains(&Ok(false)) => "it encodes them differently".into(),
+                Some(error)
+                    if found.contains(&Ok(true)) || !is_new && error.contains("variant") =>
+                {
+                    has_all = false;
+                    continue;
+                }
+                Some(error) => format!("they do not decode ({error})"),
+                None => continue,
+            };
+            return Err(misread(self.layout.name(), "keys", &difference));
+        }
+        Ok(has_all || !is_new)
+    }
+
+    /// Returns whether the shape of `V` may be recorded, and adds the stored fields that it lacks to
+    /// `own`. Fails if it can read none of the values.
+    fn has_values_of<V: ValueType>(&self, own: &mut Schema) -> Result<bool> {
+        let name = self.layout.name();
+        let is_first = self.old.kinds().next().is_none();
+        let mut has_all = true;
+        let mut has_any = false;
+        let mut failure = None;
+        for (_, value) in self.pairs(&[], if is_first { SAMPLE_LEN_MAX } else { FEW })? {
+            let read = V::decode_with_loss(value, name, true).and_then(|(_, lost)| {
+                let Some(lost) = lost else { return Ok(Default::default()) };
+                lost.check_read(name, || Ok(self.old.clone())).map(|()| lost.0)
+            });
+            match read {
+                Err(Error::WrongType { reason, .. }) => failure = Some(reason),
+                read => {
+                    has_any = true;
+                    for (loss, field) in read?.into_iter().filter(|_| is_first) {
+                        has_all &= matches!(loss, Loss::Unknown | Loss::Unset);
+                        own.fields
+                            .extend((loss == Loss::Unknown).then(|| format!("{ANYWHERE}{field}")));
+                    }
+                }
+            }
+        }
+
+        match failure {
+            Some(reason) if !has_any && !reason.contains("unknown variant") => {
+                Err(misread(name, "values", &format!("they do not decode ({reason})")))
+            }
+            failure => Ok(!is_first || has_all && failure.is_none()),
+        }
     }
 }
 
@@ -257,11 +309,9 @@ fn merged(
     added: &Schema,
     misread: impl FnOnce(String) -> Error,
 ) -> Result<Option<Schema>> {
-    let old = row.map(Schema::decode).transpose()?;
-    let mut new = old.clone().unwrap_or_default();
-    new.fields.extend(added.fields.iter().cloned());
-    new.key.merge(&added.key, "key").map_err(misread)?;
-    Ok((old.as_ref() != Some(&new)).then_some(new))
+    let mut schema = row.map(Schema::decode).transpose()?.unwrap_or_default();
+    schema.merge(added).map_err(misread)?;
+    Ok((row != Some(&schema.encode())).then_some(schema))
 }
 
 /// Deletes the schema of a keyspace that was dropped.

@@ -60,7 +60,7 @@ const NOT_IN_HISTORY: u64 = u64::MAX;
 /// - Keys expire, and times to live start, by the time at which the transaction began. If a key
 ///   that it has seen expires before the commit, that is a conflict like a deletion.
 /// - A transaction that only reads or only writes never conflicts. A put is also a read if its type
-///   [lacks a field](crate::ValueType#unknown-fields).
+///   [lacks a field](crate::ValueType#changing-a-value-type).
 /// - A write that restores the old value can still cause a conflict.
 /// - Writes to other keys cause no conflict, however many there are. After about 8 MiB of them,
 ///   counting their keys and 256 bytes for each commit, the commit repeats the transaction's reads.
@@ -114,7 +114,7 @@ struct Savepoint {
 }
 
 /// A transaction whose write is on its way into the log.
-pub(super) struct Committing {
+pub(crate) struct Committing {
     /// It must stay open until the write has been validated.
     pub open: OpenSnapshot,
     pub uncommitted: Uncommitted,
@@ -252,7 +252,7 @@ impl Transaction {
     }
 
     /// If `begun` is an error, all calls of the transaction fail with it.
-    pub(super) fn of(store: &Arc<Store>, begun: Result<(Layered, u64)>) -> Self {
+    pub(crate) fn of(store: &Arc<Store>, begun: Result<(Layered, u64)>) -> Self {
         let writes = begun.as_ref().map(|(snapshot, _)| snapshot.overlay.clone());
         let workspace = Arc::new(Mutex::new(Workspace::on_top_of(writes.unwrap_or_default())));
         let time = store.read_time(begun.as_ref().ok().map(|(snapshot, _)| &*snapshot.view));
@@ -552,7 +552,7 @@ impl Transaction {
         keyspace: &Keyspace<K, V>,
         range: impl KeyRange<K>,
     ) -> Result<()> {
-        self.write(keyspace, Edit::DeleteRange(Bounds::of(&range)?))
+        self.write(keyspace, Edit::DeleteRange(keyspace.bounds_of(&range)?))
     }
 
     fn write<K, V>(&mut self, keyspace: &Keyspace<K, V>, edit: Edit<'_>) -> Result<()> {
@@ -672,7 +672,7 @@ impl Transaction {
     }
 
     /// Returns the write, and what the caller must hold while it commits that.
-    pub(super) fn into_write(self, on_conflict: OnConflict) -> Result<(Committing, Write)> {
+    pub(crate) fn into_write(self, on_conflict: OnConflict) -> Result<(Committing, Write)> {
         self.open()?;
 
         // A command can keep its transaction with `mem::replace`. The history does not know that

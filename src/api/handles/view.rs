@@ -136,7 +136,8 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
 
     /// Iterates over the pairs in `range`, such as `"a".."n"` or `start..`.
     fn range(&self, range: impl KeyRange<K>) -> Iter<K, V> {
-        self.as_view().scan(Bounds::of(&range))
+        let view = self.as_view();
+        view.scan(view.keyspace.bounds_of(&range))
     }
 
     /// Iterates over the pairs whose keys start with `prefix`.
@@ -146,7 +147,8 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
 
     /// Returns a [`Cursor`] that is limited to `range`. Pass `..` for all keys.
     fn cursor(&self, range: impl KeyRange<K>) -> Cursor<K, V> {
-        Cursor::new(self.as_view().start_scan(Bounds::of(&range)))
+        let view = self.as_view();
+        Cursor::new(view.start_scan(view.keyspace.bounds_of(&range)))
     }
 }
 
@@ -290,7 +292,7 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
 
     /// Like [`range`](Readable::range), but does not block. See [`AsyncIter`].
     pub async fn range_async(self, range: impl KeyRange<K>) -> AsyncIter<K, V> {
-        self.scan_async(Bounds::of(&range)).await
+        self.scan_async(self.keyspace.bounds_of(&range)).await
     }
 
     /// Like [`prefix`](Readable::prefix), but does not block. See [`AsyncIter`].

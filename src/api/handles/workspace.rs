@@ -175,7 +175,7 @@ impl Workspace {
 }
 
 /// A transaction's hold on its workspace. Dropping it discards the writes.
-pub(super) struct Uncommitted(Option<Arc<Mutex<Workspace>>>);
+pub(crate) struct Uncommitted(Option<Arc<Mutex<Workspace>>>);
 
 impl Uncommitted {
     pub(super) fn new(workspace: Option<Arc<Mutex<Workspace>>>) -> Self {

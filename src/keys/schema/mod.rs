@@ -1,11 +1,12 @@
 //! The schema of a keyspace: what the programs that have opened it have shown of their types. See
 //! `docs/format/library.md`.
 //!
-//! It has the [shape](shape::Shape) of the key type, and the fields of all versions of the value
-//! type. It only grows. It is one row of the internal keyspace, under the keyspace's number, so it
+//! It has the [shape](shape::Shape) of the key type, and [facts](values) about all versions of the
+//! value type. It only grows. It is one row of the internal keyspace, under the keyspace's number, so it
 //! follows a renaming, and every replica, checkpoint and backup has it.
 
 pub(crate) mod shape;
+pub(crate) mod values;
 
 use std::any::type_name;
 use std::collections::BTreeSet;
@@ -27,8 +28,9 @@ pub(crate) const ANYWHERE: char = '?';
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Schema {
     pub key: Shape,
-    /// The [paths](Shape::field_paths) of the fields that values may have.
+    /// The paths of the fields that values may have.
     pub fields: BTreeSet<String>,
+    pub facts: BTreeSet<String>,
 }
 
 impl Schema {
@@ -41,16 +43,28 @@ impl Schema {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![VERSION];
         put_texts(&mut out, self.fields.iter());
-        put_shape(&mut out, &self.key);
+        // Release 0.1 has no facts, but keeps the names of the outermost shape without using them.
+        put_shape(
+            &mut out,
+            &Shape { names: self.facts.iter().cloned().collect(), ..self.key.clone() },
+        );
         out
+    }
+
+    /// Adds what `other` records. Fails with the difference if their keys have other shapes.
+    pub(crate) fn merge(&mut self, other: &Schema) -> Result<(), String> {
+        self.fields.extend(other.fields.iter().cloned());
+        self.facts.extend(other.facts.iter().cloned());
+        self.key.merge(&other.key, "key")
     }
 
     pub(crate) fn decode(row: &[u8]) -> Result<Self> {
         let decode = || {
             let mut input = Input(row.strip_prefix(&[VERSION])?);
             let fields = input.list(Input::text)?.into_iter().collect();
-            let key = input.shape()?;
-            input.0.is_empty().then_some(Self { key, fields })
+            let mut key = input.shape()?;
+            let facts = key.names.drain(..).collect();
+            input.0.is_empty().then_some(Self { key, fields, facts })
         };
         decode().ok_or_else(|| {
             let reason = "a later version has recorded the types of a keyspace; use that version";
@@ -140,7 +154,8 @@ impl Input<'_> {
             8 => Kind::Recursive,
             _ => return None,
         };
-        Some(Shape { kind, names: self.list(Self::text)?, parts: self.list(Self::shape)? })
+        let names = self.list(Self::text)?;
+        Some(Shape { names, ..Shape::new(kind, self.list(Self::shape)?) })
     }
 }
 
@@ -150,9 +165,9 @@ mod tests {
 
     #[test]
     fn a_schema_has_a_fixed_encoding() {
-        let id = Shape { kind: Kind::Scalar("u8".into()), names: vec!["A".into()], parts: vec![] };
-        let key = Shape { kind: Kind::Enum, names: vec![], parts: vec![id] };
-        let schema = Schema { key, fields: [".x".into()].into() };
+        let id = Shape { names: vec!["A".into()], ..Shape::new(Kind::Scalar("u8".into()), vec![]) };
+        let key = Shape::new(Kind::Enum, vec![id]);
+        let schema = Schema { key, fields: [".x".into()].into(), ..Schema::default() };
         let golden = [
             &b"\x01\x01\0\0\0\x02\0\0\0.x"[..],
             b"\x07\0\0\0\0\x01\0\0\0",
@@ -164,6 +179,11 @@ mod tests {
         assert_eq!(Schema::decode(&golden).unwrap(), schema);
         assert!((0..golden.len()).all(|len| Schema::decode(&golden[..len]).is_err()));
         assert_eq!(Schema::row_key(KeyspaceId(0x102)), *b"t\x02\x01\0\0");
+
+        let with_fact = Schema { facts: [":u8".into()].into(), ..Schema::default() };
+        let golden = b"\x01\0\0\0\0\0\x01\0\0\0\x03\0\0\0:u8\0\0\0\0";
+        assert_eq!(with_fact.encode(), golden);
+        assert_eq!(Schema::decode(golden).unwrap(), with_fact);
 
         use Kind::*;
         let kinds = [Option, Sequence, Map, Tuple, Struct, Enum, Recursive];

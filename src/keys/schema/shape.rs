@@ -1,7 +1,7 @@
 //! The shape of a type, which is the tree of what it asks a decoder for.
 //!
 //! A key is stored without names, so its type must keep its shape. [`Shape::merge`] has the rules.
-//! A value is stored with the names of its fields, so only [those](Shape::field_paths) matter.
+//! A value is stored with the names of its fields, and has the [rules](super::values) for that.
 
 use std::collections::BTreeSet;
 
@@ -27,18 +27,64 @@ pub(crate) enum Kind {
 
 /// A type, or one of its fields, variants or elements.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shape {
+pub(crate) struct Shape {
     pub(crate) kind: Kind,
     /// The names and aliases of a field or a variant. A field of a tuple has the name of its type,
     /// if that is a struct or an enum.
     pub(crate) names: Vec<String>,
     pub(crate) parts: Vec<Shape>,
+    /// The name of the type whose own code decodes this part, or [`SET`]. It is not stored.
+    pub(crate) converter: Option<String>,
+    /// What a field is if a value lacks it. It is not stored.
+    pub(crate) absence: Absence,
 }
 
-/// Ends the path of an opaque part, and so stands for any field in it.
-pub(crate) const ANY_FIELD: &str = ".*";
+/// The converter of a sequence that drops repeated elements.
+pub(crate) const SET: &str = "Set";
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Absence {
+    /// It is `None` or has a default, or tracing cannot tell.
+    #[default]
+    Accepted,
+    /// It is an `Option` whose default is not `None`.
+    Set,
+    Refused,
+}
+
+/// All that tracing shows of a type.
+#[derive(Debug, Default)]
+pub struct Description {
+    pub(crate) shape: Shape,
+    /// The Rust types that make requests to the decoder. A transparent wrapper makes none.
+    pub(crate) requesters: BTreeSet<&'static str>,
+    /// Whether the program's own code decodes some part, and so may reject or change it.
+    pub(crate) has_own_code: bool,
+    /// Whether some enum may take any unknown variant for one of its own.
+    pub(crate) has_catch_all: bool,
+}
+
+impl Description {
+    /// Returns whether another version of the type can lose something without showing it here.
+    pub(crate) fn hides_changes(&self) -> bool {
+        self.has_catch_all || self.shape.has(&|kind| *kind == Kind::Opaque)
+    }
+
+    /// Returns whether decoding can succeed without reading all that another version has stored.
+    pub(crate) fn can_lose(&self) -> bool {
+        let can_lose = |kind: &Kind| match kind {
+            Kind::Scalar(name) => name == "f32",
+            _ => matches!(kind, Kind::Struct | Kind::Enum),
+        };
+        self.has_own_code || self.hides_changes() || self.shape.has(&can_lose)
+    }
+}
 
 impl Shape {
+    pub(crate) fn new(kind: Kind, parts: Vec<Shape>) -> Self {
+        Self { kind, parts, ..Self::default() }
+    }
+
     /// Adds to this recorded shape of a key what `wanted` has beyond it, such as further variants.
     /// Fails with a description of the difference if `wanted` would decode a key differently.
     /// `path` names this part in that description.
@@ -148,35 +194,7 @@ impl Shape {
         }
     }
 
-    /// Returns whether a value of this shape can have fields with names.
-    pub(crate) fn has_fields(&self) -> bool {
-        matches!(self.kind, Kind::Struct | Kind::Opaque) || self.parts.iter().any(Self::has_fields)
-    }
-
-    /// Returns the path of each field, such as `.address.street`, under all its aliases.
-    pub(crate) fn field_paths(&self) -> BTreeSet<String> {
-        if self.kind == Kind::Opaque {
-            return [ANY_FIELD.into()].into();
-        }
-
-        let mut paths = BTreeSet::new();
-        for (position, part) in self.parts.iter().enumerate() {
-            let steps = match self.kind {
-                Kind::Struct | Kind::Enum => {
-                    part.names.iter().map(|name| format!(".{name}")).collect()
-                }
-                Kind::Tuple | Kind::Map => vec![format!(".{position}")],
-                _ => vec![String::new()],
-            };
-
-            let within = part.field_paths();
-            for step in steps {
-                paths.extend(within.iter().map(|rest| format!("{step}{rest}")));
-                if self.kind == Kind::Struct {
-                    paths.insert(step);
-                }
-            }
-        }
-        paths
+    fn has(&self, is_wanted: &dyn Fn(&Kind) -> bool) -> bool {
+        is_wanted(&self.kind) || self.parts.iter().any(|part| part.has(is_wanted))
     }
 }

@@ -17,9 +17,8 @@ use serde::de::value::Error;
 use serde::ser::{self, Error as _};
 
 use super::limits::{DEPTH_MAX, TOO_DEEP};
-use super::order::keeps_order;
+use super::order::Part;
 use crate::KEY_LEN_MAX;
-use crate::keys::range::Unordered;
 
 /// Ends a string, a sequence or a map.
 pub(super) const END: u8 = 0;
@@ -31,23 +30,24 @@ pub(super) const FIRST_TAG: u8 = 2;
 /// Encoding stops here. A key between this and its limit can be looked up, and is not found.
 const LEN_MAX: usize = 16 * KEY_LEN_MAX;
 
+type Name = &'static str;
 type Result<T = ()> = std::result::Result<T, Error>;
 
 pub(super) fn encode(key: &(impl Serialize + ?Sized)) -> Result<Vec<u8>> {
-    let mut encoder = Encoder { out: Vec::with_capacity(32), ..Encoder::default() };
+    let mut encoder = Encoder::<false> { out: Vec::with_capacity(32), ..Encoder::default() };
     encoder.part(key)?;
     Ok(encoder.out)
 }
 
-/// Returns the last part of `key` that does not sort like its type.
-pub(super) fn unordered_part(key: &(impl Serialize + ?Sized)) -> Option<Unordered> {
-    let mut encoder =
-        Encoder { out: Vec::with_capacity(32), checks_order: true, ..Encoder::default() };
-    encoder.part(key).ok().and(encoder.unordered)
+/// Encodes `key`, and also lists its parts, each after those within it.
+pub(super) fn encode_parts(key: &(impl Serialize + ?Sized)) -> Result<(Vec<u8>, Vec<Part>)> {
+    let mut encoder = Encoder::<true> { out: Vec::with_capacity(32), ..Encoder::default() };
+    encoder.part(key)?;
+    Ok((encoder.out, encoder.parts))
 }
 
 #[derive(Default)]
-struct Encoder {
+struct Encoder<const LISTS_PARTS: bool> {
     out: Vec<u8>,
     /// Whether the next byte starts an element, and so stands where [`END`] could.
     is_at_element: bool,
@@ -55,11 +55,13 @@ struct Encoder {
     is_text: bool,
     /// The number of parts that have begun and not ended, without those of newtype structs.
     depth: u16,
-    checks_order: bool,
-    unordered: Option<Unordered>,
+    /// The parts whose order is in doubt.
+    parts: Vec<Part>,
+    /// The name of the struct or enum that the current part has written.
+    name: Name,
 }
 
-impl Encoder {
+impl<const LISTS_PARTS: bool> Encoder<LISTS_PARTS> {
     fn check_room(&self, len: usize) -> Result {
         if self.out.len() + len > LEN_MAX {
             return Err(Error::custom("a key has at most 64 KiB"));
@@ -94,15 +96,23 @@ impl Encoder {
         if self.depth > DEPTH_MAX {
             return Err(Error::custom(TOO_DEEP));
         }
+        let start = self.out.len();
+        let outer = if LISTS_PARTS { std::mem::take(&mut self.name) } else { "" };
         self.depth += 1;
         part.serialize(&mut *self)?;
         self.depth -= 1;
 
-        let is_text = std::mem::take(&mut self.is_text);
-        if self.checks_order && !keeps_order(part, is_text) {
-            self.unordered = Some(Unordered { rust_type: name, end: self.out.len() });
+        if LISTS_PARTS {
+            let is_text = std::mem::take(&mut self.is_text);
+            let name = std::mem::replace(&mut self.name, outer);
+            self.parts.extend(Part::of(part, name, is_text, start..self.out.len()));
         }
         Ok(())
+    }
+
+    fn named(&mut self, name: Name) -> &mut Self {
+        self.name = name;
+        self
     }
 
     fn element(&mut self, element: &(impl Serialize + ?Sized)) -> Result {
@@ -138,7 +148,7 @@ macro_rules! integers {
     )*};
 }
 
-impl ser::Serializer for &mut Encoder {
+impl<const LISTS_PARTS: bool> ser::Serializer for &mut Encoder<LISTS_PARTS> {
     type Ok = ();
     type Error = Error;
     type SerializeSeq = Self;
@@ -203,29 +213,29 @@ impl ser::Serializer for &mut Encoder {
         Ok(())
     }
 
-    fn serialize_unit_struct(self, _: &str) -> Result {
-        Ok(())
+    fn serialize_unit_struct(self, name: Name) -> Result {
+        self.named(name).serialize_unit()
     }
 
-    fn serialize_unit_variant(self, _: &str, variant: u32, _: &str) -> Result {
-        self.tag(variant)
+    fn serialize_unit_variant(self, name: Name, variant: u32, _: &str) -> Result {
+        self.named(name).tag(variant)
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Result {
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: Name, value: &T) -> Result {
         self.depth -= 1;
-        let result = self.part(value);
+        let result = self.named(name).part(value);
         self.depth += 1;
         result
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
-        _: &str,
+        name: Name,
         variant: u32,
         _: &str,
         value: &T,
     ) -> Result {
-        self.tag(variant)?;
+        self.named(name).tag(variant)?;
         self.part(value)
     }
 
@@ -237,24 +247,24 @@ impl ser::Serializer for &mut Encoder {
         Ok(self)
     }
 
-    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self> {
-        Ok(self)
+    fn serialize_tuple_struct(self, name: Name, _: usize) -> Result<Self> {
+        Ok(self.named(name))
     }
 
-    fn serialize_tuple_variant(self, _: &str, variant: u32, _: &str, _: usize) -> Result<Self> {
-        self.tag(variant).map(|()| self)
+    fn serialize_tuple_variant(self, name: Name, variant: u32, _: &str, _: usize) -> Result<Self> {
+        self.named(name).tag(variant).map(|()| self)
     }
 
     fn serialize_map(self, _: Option<usize>) -> Result<Self> {
         Ok(self)
     }
 
-    fn serialize_struct(self, _: &str, _: usize) -> Result<Self> {
-        Ok(self)
+    fn serialize_struct(self, name: Name, _: usize) -> Result<Self> {
+        Ok(self.named(name))
     }
 
-    fn serialize_struct_variant(self, _: &str, variant: u32, _: &str, _: usize) -> Result<Self> {
-        self.tag(variant).map(|()| self)
+    fn serialize_struct_variant(self, name: Name, variant: u32, _: &str, _: usize) -> Result<Self> {
+        self.named(name).tag(variant).map(|()| self)
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result {
@@ -279,7 +289,7 @@ impl ser::Serializer for &mut Encoder {
     }
 }
 
-impl ser::SerializeSeq for &mut Encoder {
+impl<const LISTS_PARTS: bool> ser::SerializeSeq for &mut Encoder<LISTS_PARTS> {
     type Ok = ();
     type Error = Error;
 
@@ -292,7 +302,7 @@ impl ser::SerializeSeq for &mut Encoder {
     }
 }
 
-impl ser::SerializeMap for &mut Encoder {
+impl<const LISTS_PARTS: bool> ser::SerializeMap for &mut Encoder<LISTS_PARTS> {
     type Ok = ();
     type Error = Error;
 
@@ -312,7 +322,7 @@ impl ser::SerializeMap for &mut Encoder {
 /// Fields follow each other without names or separators.
 macro_rules! fields {
     ($($trait:ident::$method:ident($($name:ty)?)),*) => {$(
-        impl ser::$trait for &mut Encoder {
+        impl<const LISTS_PARTS: bool> ser::$trait for &mut Encoder<LISTS_PARTS> {
             type Ok = ();
             type Error = Error;
 

@@ -8,13 +8,13 @@
 //! | `value` | encodes a value, and checks that it can be read back |
 //! | `tracer`, `probe` | observe the encoding and the decoding of a value for that check |
 //! | `limits` | the limits of size and depth |
-//! | `fields` | finds the stored fields that a type does not know |
-//! | `shapes` | finds the shape of a type |
+//! | `comparison` | finds what a type loses of a stored value |
+//! | `shapes` | finds the shape of a type, and whether it has code of its own |
 //! | `packing` | stores sequences of `u8` compactly |
 //!
 //! This module also lists the arguments that may stand for a type, such as `&str` for `String`.
 
-mod fields;
+mod comparison;
 pub(crate) mod key_decoder;
 mod key_encoder;
 mod limits;
@@ -33,8 +33,9 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::losses::Lost;
 use super::range::Unordered;
-use super::schema::shape::Shape;
+use super::schema::shape::Description;
 use super::traits::{AsKey, AsPrefix, AsValue, KeyType, ValueType};
 use crate::{Error, Result, Value};
 
@@ -45,8 +46,13 @@ impl<K: Serialize + DeserializeOwned + PartialEq + 'static> KeyType for K {
         key_decoder::decode(key.as_ref()).map_err(|error| wrong_type(keyspace, error))
     }
 
-    fn key_shape() -> Option<Arc<Shape>> {
-        Some(shapes::shape_of::<K>())
+    fn is_found_again(key: &[u8]) -> Result<bool, String> {
+        let decoded = key_decoder::decode::<K>(key).map_err(|error| error.to_string())?;
+        Ok(key_encoder::encode(&decoded).is_ok_and(|again| again == key))
+    }
+
+    fn describe_key() -> Option<Arc<Description>> {
+        Some(shapes::describe::<K>())
     }
 }
 
@@ -60,12 +66,14 @@ impl<V: Serialize + DeserializeOwned + 'static> ValueType for V {
     fn decode_with_loss(
         value: impl AsRef<[u8]> + Into<Value>,
         keyspace: &str,
-    ) -> Result<(V, Option<String>)> {
-        value::decode_with_loss(value.as_ref()).map_err(|error| wrong_type(keyspace, error))
+        is_thorough: bool,
+    ) -> Result<(V, Option<Box<Lost>>)> {
+        let decoded = value::decode_with_loss(value.as_ref(), is_thorough);
+        decoded.map_err(|error| wrong_type(keyspace, error))
     }
 
-    fn value_shape() -> Option<Arc<Shape>> {
-        Some(shapes::shape_of::<V>())
+    fn describe_value() -> Option<Arc<Description>> {
+        Some(shapes::describe::<V>())
     }
 }
 
@@ -73,15 +81,15 @@ impl<V: Serialize + DeserializeOwned + 'static> ValueType for V {
 /// `Borrow<T>` would overlap with those for strings, slices and tuples below.
 macro_rules! pointers {
     ($($argument:ty),*) => {$(
-        impl<T: Serialize + DeserializeOwned + PartialEq> AsKey<T> for $argument {
+        impl<T: Serialize + DeserializeOwned + PartialEq + 'static> AsKey<T> for $argument {
             fn to_key(&self) -> Result<Cow<'_, [u8]>> {
                 let key: &T = self;
                 encode_key(key, |read: T| read == *key)
             }
 
-            fn unordered_part(&self) -> Option<Unordered> {
+            fn unordered_parts(&self) -> Vec<Unordered> {
                 let key: &T = self;
-                key_encoder::unordered_part(key)
+                order::unordered_parts::<T>(key)
             }
         }
 
@@ -118,14 +126,14 @@ macro_rules! slices {
     ($($argument:ty $(where $len:ident)?),*) => {$(
         impl<T, $(const $len: usize)?> AsKey<Vec<T>> for $argument
         where
-            T: Serialize + DeserializeOwned + PartialEq,
+            T: Serialize + DeserializeOwned + PartialEq + 'static,
         {
             fn to_key(&self) -> Result<Cow<'_, [u8]>> {
                 encode_key(&self[..], |read: Vec<T>| read == self[..])
             }
 
-            fn unordered_part(&self) -> Option<Unordered> {
-                key_encoder::unordered_part(&self[..])
+            fn unordered_parts(&self) -> Vec<Unordered> {
+                order::unordered_parts::<Vec<T>>(&self[..])
             }
         }
 
@@ -153,14 +161,14 @@ macro_rules! tuples_with_str {
     ([$($mark:tt)+] [$($generic:ident)*] [$(($position:tt, $argument:ty, $field:ty))*]) => {
         impl<$($generic),*> AsKey<($($field),*)> for ($($argument),*)
         where
-            $($generic: Serialize + DeserializeOwned + PartialEq,)*
+            $($generic: Serialize + DeserializeOwned + PartialEq + 'static,)*
         {
             fn to_key(&self) -> Result<Cow<'_, [u8]>> {
                 encode_key(self, |read: ($($field),*)| $(read.$position == self.$position)&&*)
             }
 
-            fn unordered_part(&self) -> Option<Unordered> {
-                key_encoder::unordered_part(self)
+            fn unordered_parts(&self) -> Vec<Unordered> {
+                order::unordered_parts::<($($field),*)>(self)
             }
         }
     };

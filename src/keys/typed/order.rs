@@ -1,21 +1,44 @@
-//! Tells whether a part of a key is stored in the order of its type.
+//! Tells whether the parts of a key are stored in the order of their types. A range that depends
+//! on any other part would have strangers and gaps, so `keys::range` refuses it.
 //!
-//! Many types serialise as text that they format on demand, and text sorts by its letters:
-//! `10:00:00.5Z` precedes `10:00:00Z`, and `10` precedes `9`. A range of such keys would have
-//! strangers and gaps, so `keys::range` refuses it. A string, and a type that only wraps one, is
-//! that text, and so has its order.
+//! A key need not implement `Ord`, so a part counts as ordered only if it shows what it is:
 //!
-//! Serde presents both kinds alike, and a key need not implement `Ord`. They differ in whether the
-//! value *holds* the text that it passes.
+//! - Rust's own types except paths, and the listed types of other crates.
+//! - A type that serialises its own fields. A transparent wrapper does not, and could hide a
+//!   `Reverse`.
+//! - A type that holds the text that it passes. Text that is formatted on demand sorts by its
+//!   letters: `10:00:00.5Z` precedes `10:00:00Z`, and `10` precedes `9`.
 
 use std::any::type_name;
+use std::ops::Range;
 
+use serde::de::DeserializeOwned;
 use serde::de::value::Error;
 use serde::ser::{Error as _, Impossible};
 use serde::{Serialize, Serializer};
 
-/// Types whose text has a fixed width, and so sorts like them.
-const ORDERED_TEXTS: [&str; 1] = ["ulid::Ulid"];
+use super::key_encoder;
+use super::shapes::{describe, head, is_builtin, last_segment};
+use crate::keys::range::Unordered;
+use crate::keys::traits::KeyType;
+
+/// Types that sort like their stored form, although they do not show it.
+const ORDERED: [&str; 6] = [
+    "chrono::naive::time::NaiveTime",
+    "jiff::civil::time::Time",
+    "ordered_float::NotNan",
+    "ordered_float::OrderedFloat",
+    "ulid::Ulid",
+    "uuid::Uuid",
+];
+
+/// Types whose text sorts like them from the year 0 to 9999. Other years start with a sign.
+const DATES: [&str; 4] = [
+    "chrono::naive::date::NaiveDate",
+    "chrono::naive::datetime::NaiveDateTime",
+    "jiff::civil::date::Date",
+    "jiff::civil::datetime::DateTime",
+];
 
 /// Types whose fields do not sort like them: the local time precedes its offset, and the lowest
 /// digit the others.
@@ -25,15 +48,86 @@ const UNORDERED_FIELDS: [&str; 3] = [
     "num_bigint::biguint::BigUint",
 ];
 
-/// Returns whether `part` sorts like its type. `is_text` says whether it has serialised as text.
-/// The parts within it are not considered.
-pub(super) fn keeps_order<T: Serialize + ?Sized>(part: &T, is_text: bool) -> bool {
-    let name = type_name::<T>().trim_start_matches('&');
-    if is_text {
-        ORDERED_TEXTS.contains(&name) || lends_text(part) || is_like_string(part)
-    } else {
-        !UNORDERED_FIELDS.contains(&name)
+/// A part of a key whose order is in doubt.
+pub(super) struct Part {
+    rust_type: Name,
+    bytes: Range<usize>,
+    form: Form,
+}
+
+enum Form {
+    /// Anything but text.
+    Fields,
+    HeldText,
+    /// Text from a type that is laid out like a string. A wrapper with `into = "String"` passes
+    /// such a copy.
+    CopiedText,
+    FormattedText,
+}
+
+impl Part {
+    /// `name` is that of the struct or enum as which `part` has serialised, if any.
+    pub(super) fn of<T: Serialize + ?Sized>(
+        part: &T,
+        name: &str,
+        is_text: bool,
+        bytes: Range<usize>,
+    ) -> Option<Self> {
+        let rust_type = head(type_name::<T>());
+        let is_plain = is_builtin(rust_type) && !is_path(rust_type);
+        if is_plain || ORDERED.contains(&rust_type) || last_segment(rust_type) == name {
+            return None;
+        }
+
+        let is_like_string = std::mem::needs_drop::<T>()
+            && [size_of::<String>(), size_of::<Box<str>>()].contains(&size_of_val(part));
+        let form = match () {
+            () if !is_text => Form::Fields,
+            () if lends_text(part) => Form::HeldText,
+            () if is_like_string => Form::CopiedText,
+            () => Form::FormattedText,
+        };
+        Some(Self { rust_type, bytes, form })
     }
+
+    /// Returns whether this part of `key` sorts like its type. The parts within it do not count.
+    fn keeps_order<K: KeyType + Serialize + DeserializeOwned>(&self, key: &[u8]) -> bool {
+        let has_path = || describe::<K>().requesters.iter().any(|name| is_path(name));
+        match self.form {
+            Form::Fields => {
+                !UNORDERED_FIELDS.contains(&self.rust_type)
+                    && describe::<K>().requesters.contains(self.rust_type)
+            }
+            Form::HeldText => !has_path(),
+            // A type that parses the text does not keep a further letter.
+            Form::CopiedText => {
+                let (start, end) = key.split_at(self.bytes.end - 1);
+                let keeps =
+                    |letter: &[u8]| K::is_found_again(&[start, letter, end].concat()) == Ok(true);
+                !has_path() && (keeps(b"z") || keeps(b"Z"))
+            }
+            Form::FormattedText => false,
+        }
+    }
+}
+
+/// Paths are compared by their components, so `src/z` precedes `src.bak`.
+fn is_path(rust_type: &str) -> bool {
+    rust_type.starts_with("std::path::") || rust_type.starts_with("camino::")
+}
+
+/// Returns the parts that do not always sort like their types, of something that stands for a `K`.
+pub(super) fn unordered_parts<K: KeyType + Serialize + DeserializeOwned>(
+    key: &(impl Serialize + ?Sized),
+) -> Vec<Unordered> {
+    let (key, parts) = key_encoder::encode_parts(key).unwrap_or_default();
+    let unordered = parts.into_iter().filter(|part| !part.keeps_order::<K>(&key));
+    let list = |Part { rust_type, bytes, .. }| Unordered {
+        rust_type,
+        bytes,
+        is_date: DATES.contains(&rust_type),
+    };
+    unordered.map(list).collect()
 }
 
 /// Returns whether `part` passes text that it holds. Text that is formatted on demand has another
@@ -44,13 +138,6 @@ fn lends_text<T: Serialize + ?Sized>(part: &T) -> bool {
         let has_room = size_of_val(part) >= first.len().min(size_of::<usize>());
         has_room && with_text(part, |second| std::ptr::eq(first, second))
     })
-}
-
-/// Returns whether `part` is laid out like a `String` or a `Box<str>`. A wrapper that checks its
-/// text, with `#[serde(try_from = "String", into = "String")]`, passes only a copy.
-fn is_like_string<T: ?Sized>(part: &T) -> bool {
-    std::mem::needs_drop::<T>()
-        && [size_of::<String>(), size_of::<Box<str>>()].contains(&size_of_val(part))
 }
 
 fn with_text<T: Serialize + ?Sized>(part: &T, test: impl FnOnce(&str) -> bool) -> bool {

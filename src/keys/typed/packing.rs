@@ -17,7 +17,7 @@ use serde::de::{self, DeserializeSeed, IntoDeserializer, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, forward_to_deserialize_any};
 
 /// The type of the extension.
-const PACKED: i8 = 0x7f;
+pub(super) const PACKED: i8 = 0x7f;
 
 /// Writes a sequence of `u8` to a serializer of `rmp_serde`.
 pub(super) fn pack<S: Serializer>(bytes: &[u8], out: S) -> Result<S::Ok, S::Error> {

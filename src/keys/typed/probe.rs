@@ -3,7 +3,7 @@
 //!
 //! `value` decodes every typed value through this wrapper, and uses its `Findings` twice. A put
 //! learns whether similar values can later be accepted without decoding them as a check. A read
-//! learns whether it must search for unknown fields.
+//! learns whether it must look for a loss.
 //!
 //! A *part* is a field, an element or the content of a variant. It is *opaque* if it is read with
 //! `deserialize_any`, as for an untagged enum, because the wrapper cannot see how it is used.
@@ -11,6 +11,7 @@
 //! The wrapper also presents [packed](super::packing) bytes as a sequence, and refuses a sequence
 //! of which the type reads only the start.
 
+use std::any::type_name;
 use std::fmt;
 
 use serde::de::{
@@ -40,13 +41,13 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Probe<'_, D> {
     type Error = D::Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.1.note_opaque_part();
+        self.1.depends_on_data.set(true);
         self.0.deserialize_any(Probe(visitor, self.1))
     }
 
     /// An ignored field is read back as itself only while it has its default.
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
-        self.1.note_dependence_on_data();
+        self.1.depends_on_data.set(true);
         self.0.deserialize_ignored_any(Probe(visitor, self.1))
     }
 
@@ -89,6 +90,22 @@ macro_rules! scalars {
     )*};
 }
 
+/// Serde also reads a number as a float of another width, or as the position of a variant. The
+/// compiler evaluates the test, so other visitors pay nothing.
+macro_rules! numbers {
+    ($($method:ident($type:ty))*) => {$(
+        #[inline]
+        fn $method<E: de::Error>(self, number: $type) -> Result<V::Value, E> {
+            let wanted = type_name::<V::Value>();
+            let is_float = wanted == "f32" || wanted == "f64";
+            if is_float && wanted != stringify!($type) || wanted.ends_with("::__Field") {
+                self.1.has_converted.set(true);
+            }
+            self.0.$method(number)
+        }
+    )*};
+}
+
 macro_rules! compounds {
     ($($method:ident($source:ident) $(counted in $nesting:ident)?,)*) => {$(
         fn $method<S: $source<'de>>(self, source: S) -> Result<V::Value, S::Error> {
@@ -107,10 +124,22 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Probe<'_, V> {
         self.0.expecting(out)
     }
 
+    numbers! {
+        visit_u8(u8) visit_u16(u16) visit_u32(u32) visit_u64(u64) visit_f32(f32) visit_f64(f64)
+        visit_i8(i8) visit_i16(i16) visit_i32(i32) visit_i64(i64) visit_i128(i128)
+    }
+
+    /// `rmp_serde` casts a negative number.
+    fn visit_u128<E: de::Error>(self, number: u128) -> Result<V::Value, E> {
+        if number.cast_signed() < 0 {
+            self.1.has_converted.set(true);
+            self.1.has_huge_number.set(true);
+        }
+        self.0.visit_u128(number)
+    }
+
     scalars! {
-        visit_u8(n: u8) visit_u16(n: u16) visit_u32(n: u32) visit_u64(n: u64) visit_u128(n: u128)
-        visit_i8(n: i8) visit_i16(n: i16) visit_i32(n: i32) visit_i64(n: i64) visit_i128(n: i128)
-        visit_f32(n: f32) visit_f64(n: f64) visit_bool(value: bool) visit_char(letter: char)
+        visit_bool(value: bool) visit_char(letter: char)
         visit_str(text: &str) visit_borrowed_str(text: &'de str) visit_string(text: String)
         visit_bytes(bytes: &[u8]) visit_borrowed_bytes(bytes: &'de [u8])
         visit_byte_buf(bytes: Vec<u8>) visit_none() visit_unit()

@@ -4,9 +4,7 @@
 //!
 //! A *part* is a field, an element or the content of a variant, and its *path* is the series of
 //! fields and variants that leads to it. Each put of a typed value runs this serializer. If all
-//! paths were seen in values that decoded correctly, `value` skips decoding this one as a check. On
-//! request, the serializer replaces one part by a *decoy* of another type, with which `value` tests
-//! whether decoding depends on the data.
+//! paths were seen in values that decoded correctly, `value` skips decoding this one as a check.
 //!
 //! It also [packs](super::packing) vectors and arrays of `u8`, and enforces the
 //! [limits](super::limits).
@@ -18,7 +16,7 @@ use serde::{Serialize, Serializer};
 
 use super::limits::{DEPTH_MAX, TOO_DEEP};
 use super::packing::pack;
-use super::value::{Decoy, Findings, MISREAD};
+use super::value::{Findings, MISREAD};
 
 /// The steps of a path other than names and positions.
 const NONE: u64 = u64::MAX;
@@ -63,27 +61,6 @@ impl<'a> Place<'a> {
         self.step(name.as_ptr().addr() as u64).step(name.len() as u64).visited()
     }
 
-    /// Returns whether a field of type `T` is the tag of an internally tagged enum. Derived code
-    /// passes the tag as an unsized `str`, which no real field can be.
-    #[inline]
-    fn is_internal_tag<T: ?Sized>(self) -> bool {
-        type_name::<T>() == "str" && self.findings.expects_tags()
-    }
-
-    /// Returns the place of the fields that follow `field`. A tagged enum looks like a struct, but
-    /// each of its variants needs paths of its own.
-    #[inline]
-    fn after<T: ?Sized>(self, field: &T) -> Self {
-        if self.is_internal_tag::<T>() {
-            let address = std::ptr::from_ref(field).addr();
-            self.step(address as u64).step(size_of_val(field) as u64).visited()
-        } else if type_name::<T>().ends_with("::AdjacentlyTaggedEnumVariant") {
-            self.step(self.findings.last_variant())
-        } else {
-            self
-        }
-    }
-
     /// Returns the place inside a sequence or map that has `len` elements.
     #[inline]
     fn of_len(self, len: Option<usize>) -> Self {
@@ -124,19 +101,13 @@ impl<T: Serialize + ?Sized> Serialize for Traced<'_, T> {
         if self.1.depth > DEPTH_MAX {
             return Err(S::Error::custom(TOO_DEEP));
         }
-        match self.1.findings.decoy_for(self.1.path) {
-            None if name_of::<T>().starts_with("[u8; ") => {
-                // `postcard` encodes a `u8` as itself, and an array without its length.
-                let bytes = postcard::to_vec(self.0).map_err(S::Error::custom)?;
-                self.1.buffer(bytes.len())?;
-                pack(&bytes, inner)
-            }
-            None => {
-                self.0.serialize(Tracer::new(inner, Place { depth: self.1.depth + 1, ..self.1 }))
-            }
-            Some(Decoy::Bool) => inner.serialize_bool(true),
-            Some(Decoy::Float) => inner.serialize_f64(0.5),
+        if name_of::<T>().starts_with("[u8; ") {
+            // `postcard` encodes a `u8` as itself, and an array without its length.
+            let bytes = postcard::to_vec(self.0).map_err(S::Error::custom)?;
+            self.1.buffer(bytes.len())?;
+            return pack(&bytes, inner);
         }
+        self.0.serialize(Tracer::new(inner, Place { depth: self.1.depth + 1, ..self.1 }))
     }
 }
 
@@ -246,7 +217,7 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
         // A struct with a flattened field is a map of unknown length. The names of its fields
         // arrive as map keys, which the paths do not cover, so the value must always be read back.
         if len.is_none() {
-            self.place.findings.note_dependence_on_data();
+            self.place.findings.depends_on_data.set(true);
         }
         Ok(Tracer::new(self.inner.serialize_map(len)?, self.place.of_len(len)))
     }
@@ -279,7 +250,7 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
         index: u32,
         variant: Name,
     ) -> Result<S::Ok, S::Error> {
-        self.place.findings.note_variant(self.place.named(variant).path);
+        self.place.named(variant);
         self.inner.serialize_unit_variant(name, index, variant)
     }
 
@@ -291,7 +262,7 @@ impl<'a, S: Serializer> Serializer for Tracer<'a, S> {
         // A MessagePack extension that the program writes itself could be mistaken for a packed
         // sequence, so the value must always be read back.
         if name == rmp_serde::MSGPACK_EXT_STRUCT_NAME {
-            self.place.findings.note_dependence_on_data();
+            self.place.findings.depends_on_data.set(true);
         }
         self.inner.serialize_newtype_struct(name, &Traced(value, self.place.unwrapped()))
     }
@@ -383,13 +354,14 @@ macro_rules! named_parts {
                 T: Serialize + ?Sized,
             {
                 self.place.buffer(1 + name.len())?;
-                self.inner.serialize_field(name, &Traced(value, self.place.named(name)))?;
-                self.place = self.place.after(value);
-                Ok(())
+                self.inner.serialize_field(name, &Traced(value, self.place.named(name)))
             }
 
             fn skip_field(&mut self, name: Name) -> Result<(), S::Error> {
                 self.place.step(SKIPPED).named(name);
+                if let Some(skipped) = &self.place.findings.skipped {
+                    skipped.borrow_mut().push(name);
+                }
                 self.inner.skip_field(name)
             }
 
@@ -413,11 +385,6 @@ impl<S: ser::SerializeMap> ser::SerializeMap for Tracer<'_, S> {
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), S::Error> {
-        // If a variant of an internally tagged enum holds a map, the tag becomes an entry of that
-        // map. A key could collide with it, so the value must always be read back.
-        if self.place.is_internal_tag::<T>() {
-            self.place.findings.note_dependence_on_data();
-        }
         self.inner.serialize_value(&Traced(value, self.place.step(1)))
     }
 

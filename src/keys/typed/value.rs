@@ -10,17 +10,13 @@
 //! 2. If all paths are in the cache, the value is accepted without decoding it.
 //! 3. Otherwise it is decoded and compared. If that succeeds, its paths are cached.
 //!
-//! Step 2 assumes that the type alone decides how a part is decoded. That is false for an untagged
-//! enum, which tries its variants on the data, so the paths of such a value must never be cached.
+//! Step 2 assumes that the type alone decides how a part is decoded. That is false if the program's
+//! own code decodes it, as with `try_from`, which the type's [shape](super::shapes) shows. It is
+//! also unknown for an *opaque* part, which serde buffers before it decodes it, as for a tagged or
+//! untagged enum. The [probe](super::probe) notices those. Such values are always read back.
 //!
-//! The [probe](super::probe) notices an *opaque* part, which serde buffers before it decodes it.
-//! Untagged enums are opaque, but so are internally tagged ones, which are safe to cache. To tell
-//! them apart, one part is replaced by a *decoy* of another type, and the result is decoded. The
-//! part is *strict* if that fails with "invalid type", and *lenient* otherwise. Each put tests at
-//! most one part, and the paths are cached once all parts are known to be strict.
-//!
-//! Reads decode their values here too. `decode_with_loss` also reports a *loss*, which is a stored
-//! field that the type has ignored (see `keys::losses`).
+//! Reads decode their values here too. `decode_with_loss` also reports what the type has lost of
+//! the stored value (see `keys::losses`).
 
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
@@ -31,11 +27,12 @@ use rmp_serde::decode::Error as DecodeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::fields::unknown_field;
+use super::comparison::{self, Rewriter};
 use super::limits::{Nesting, Output, Room};
 use super::probe::Probe;
 use super::tracer::{Place, Traced, extend};
-use super::unstorable;
+use super::{shapes, unstorable};
+use crate::keys::losses::Lost;
 use crate::{Result, VALUE_LEN_MAX};
 
 /// The hashes of the paths that this process has read back. A path that is pushed out of its bucket
@@ -48,36 +45,22 @@ const NEW_PATHS_MAX: usize = 256;
 /// The first allocation for a value, in bytes.
 const CAPACITY: usize = 128;
 
-/// The cache holds only hashes of paths. To record a fact about a part, its path is extended by one
-/// of these steps, and the result is cached.
-const HAS_OPAQUE_PART: u64 = 1 << 62;
-const STRICT: u64 = HAS_OPAQUE_PART + 1;
-const LENIENT: u64 = HAS_OPAQUE_PART + 2;
+/// The cache has the root of a type with this further step if the type has code of its own.
+const HAS_OWN_CODE: u64 = 1 << 62;
 
 pub(super) const MISREAD: &str = "it would be read back as another value";
-
-/// A strict part accepts at most one of these.
-#[derive(Clone, Copy)]
-pub(super) enum Decoy {
-    Bool,
-    Float,
-}
 
 /// The results of tracing and probing one value.
 #[derive(Default)]
 pub(super) struct Findings {
     new_paths: RefCell<Vec<u64>>,
     /// Whether the data, and not only the type, decides how the value is decoded.
-    depends_on_data: Cell<bool>,
-    is_opaque: Cell<bool>,
-    /// Whether an earlier value of this type was opaque, so that a string may be a tag.
-    expects_tags: bool,
-    /// The path of the last unit variant.
-    last_variant: Cell<u64>,
-    /// The decoy that is still to be placed.
-    decoy: Cell<Option<Decoy>>,
-    /// The path of the part that the decoy has replaced.
-    replaced: Cell<Option<u64>>,
+    pub(super) depends_on_data: Cell<bool>,
+    /// Whether a number was read as a float or a variant, or as a `u128` that may be negative.
+    pub(super) has_converted: Cell<bool>,
+    pub(super) has_huge_number: Cell<bool>,
+    /// The names of the fields that were not encoded, if they are wanted.
+    pub(super) skipped: Option<RefCell<Vec<&'static str>>>,
     /// The room for what `rmp_serde` buffers itself, which `Output` sees only afterwards.
     pub(super) buffered: Room,
     /// The levels of decoding that `rmp_serde` does not count.
@@ -104,44 +87,6 @@ impl Findings {
             paths.push(path);
         }
     }
-
-    pub(super) fn note_dependence_on_data(&self) {
-        self.depends_on_data.set(true);
-    }
-
-    pub(super) fn note_opaque_part(&self) {
-        self.is_opaque.set(true);
-    }
-
-    #[inline]
-    pub(super) fn expects_tags(&self) -> bool {
-        self.expects_tags
-    }
-
-    #[inline]
-    pub(super) fn note_variant(&self, path: u64) {
-        self.last_variant.set(path);
-    }
-
-    #[inline]
-    pub(super) fn last_variant(&self) -> u64 {
-        self.last_variant.get()
-    }
-
-    /// Returns the decoy, if any, for the first part that is not known to be strict.
-    #[inline]
-    pub(super) fn decoy_for(&self, path: u64) -> Option<Decoy> {
-        self.decoy.get().and_then(|_| self.place_decoy(path))
-    }
-
-    #[cold]
-    fn place_decoy(&self, path: u64) -> Option<Decoy> {
-        if is_proven(extend(path, STRICT)) {
-            return None;
-        }
-        self.replaced.set(Some(path));
-        self.decoy.take()
-    }
 }
 
 #[inline]
@@ -165,25 +110,47 @@ pub(crate) fn decode<V: DeserializeOwned>(bytes: &[u8]) -> Result<V, DecodeError
     probe(bytes, &Findings::default())
 }
 
-/// Like [`decode`], but also returns the name of a stored field that `V` does not know.
+/// Like [`decode`], but also returns what `V` has lost of the value, if anything.
+/// Unless it `is_thorough`, this looks only if the probe has seen a sign of that.
+#[inline]
 pub(crate) fn decode_with_loss<V: Serialize + DeserializeOwned>(
     bytes: &[u8],
-) -> Result<(V, Option<String>), DecodeError> {
+    is_thorough: bool,
+) -> Result<(V, Option<Box<Lost>>), DecodeError> {
     let findings = Findings::default();
     let value = probe(bytes, &findings)?;
 
-    // The probe sees each part that is ignored, except within an opaque one.
-    let may_have_lost = findings.depends_on_data.get() || findings.is_opaque.get();
-    let loss = if may_have_lost { find_loss(bytes, &value) } else { None };
-    Ok((value, loss))
+    let may_have_lost =
+        is_thorough || findings.depends_on_data.get() || findings.has_converted.get();
+    let lost = if may_have_lost { find_losses(bytes, &value, &findings) } else { None };
+    Ok((value, lost))
 }
 
-fn find_loss<V: Serialize + DeserializeOwned>(stored: &[u8], value: &V) -> Option<String> {
+#[inline(never)]
+fn find_losses<V: Serialize + DeserializeOwned>(
+    stored: &[u8],
+    value: &V,
+    decoding: &Findings,
+) -> Option<Box<Lost>> {
     // A value that cannot be encoded cannot be put either.
-    let encode = |value: &V| trace_plainly(value).ok();
-    let kept = encode(value).filter(|kept| !has_same_bytes(stored, kept))?;
+    let findings =
+        Findings { skipped: Some(RefCell::default()), ..Findings::for_encoding(VALUE_LEN_MAX) };
+    let bytes = trace(value, 0, &findings, VALUE_LEN_MAX).ok()?.filter(|kept| kept != stored)?;
 
-    unknown_field(stored, &kept, |bytes| encode(&decode(bytes).ok()?))
+    let mut skipped = findings.skipped?.into_inner();
+    skipped.sort_unstable();
+    skipped.dedup();
+    let rewrite = &|bytes: &[u8]| {
+        let value: V = decode(bytes).map_err(|error| error.to_string())?;
+        trace_plainly(&value).map_err(|error| error.to_string())
+    };
+    let has_huge_number = decoding.has_huge_number.get();
+    let losses = comparison::losses(
+        stored,
+        &bytes,
+        Rewriter { rewrite, skipped: &skipped, has_huge_number },
+    );
+    (!losses.is_empty()).then(|| Box::new(Lost(losses)))
 }
 
 fn probe<V: DeserializeOwned>(bytes: &[u8], findings: &Findings) -> Result<V, DecodeError> {
@@ -202,27 +169,22 @@ pub(crate) fn encode_within<V: Serialize + DeserializeOwned + 'static>(
     value: &(impl Serialize + ?Sized),
     len_max: usize,
 ) -> Result<Option<Vec<u8>>> {
-    // Once a type is known to have an opaque part, its paths also include the tags of enums. They
-    // then start from another root, so that the paths cached before do not count.
-    let plain_root = BuildHasherDefault::<DefaultHasher>::default().hash_one(TypeId::of::<V>());
-    let opaque = extend(plain_root, HAS_OPAQUE_PART);
-    let expects_tags = is_proven(opaque);
-    let root = if expects_tags { extend(opaque, 0) } else { plain_root };
-
-    let findings = Findings { expects_tags, ..Findings::for_encoding(len_max) };
+    let root = BuildHasherDefault::<DefaultHasher>::default().hash_one(TypeId::of::<V>());
+    let findings = Findings::for_encoding(len_max);
     let Some(bytes) = trace(value, root, &findings, len_max)? else { return Ok(None) };
     if !findings.depends_on_data.get() && findings.new_paths.borrow().is_empty() {
         return Ok(Some(bytes));
     }
 
     read_back::<V>(value, &bytes, &findings)?;
-    let is_opaque = findings.is_opaque.get();
-    if is_opaque && !expects_tags {
-        remember(opaque);
-    } else if !findings.depends_on_data.get() && (!is_opaque || test_next_part::<V>(value, root)) {
-        for paths in findings.new_paths.take() {
-            remember(paths);
-        }
+    let own_code = extend(root, HAS_OWN_CODE);
+    if findings.depends_on_data.get() || is_proven(own_code) {
+        return Ok(Some(bytes));
+    }
+
+    let has_own_code = shapes::describe::<V>().has_own_code;
+    for path in if has_own_code { vec![own_code] } else { findings.new_paths.take() } {
+        remember(path);
     }
     Ok(Some(bytes))
 }
@@ -253,37 +215,9 @@ fn too_large() -> crate::Error {
     unstorable(format_args!("its encoding exceeds the limit of {VALUE_LEN_MAX} bytes"))
 }
 
-/// Tests the first part that is not known to be strict with decoys, and caches the result. Returns
-/// true if all parts were already known to be strict.
-fn test_next_part<V: DeserializeOwned>(value: &(impl Serialize + ?Sized), root: u64) -> bool {
-    for decoy in [Decoy::Bool, Decoy::Float] {
-        let findings = Findings {
-            expects_tags: true,
-            decoy: Some(decoy).into(),
-            ..Findings::for_encoding(VALUE_LEN_MAX)
-        };
-        let Ok(Some(bytes)) = trace(value, root, &findings, VALUE_LEN_MAX) else { break };
-        let Some(path) = findings.replaced.get() else { return true };
-        if is_proven(extend(path, LENIENT)) {
-            break;
-        }
-
-        // An untagged enum reports instead that no variant matches.
-        let is_strict = match decode::<V>(&bytes) {
-            Err(DecodeError::Syntax(message)) => message.starts_with("invalid type"),
-            outcome => matches!(outcome, Err(DecodeError::TypeMismatch(_))),
-        };
-        if is_strict || matches!(decoy, Decoy::Float) {
-            remember(extend(path, if is_strict { STRICT } else { LENIENT }));
-            break;
-        }
-    }
-    false
-}
-
 /// Fails unless `bytes` decode to `value` again. `V` need not implement `PartialEq`, so this
-/// compares encodings: MessagePack, and also `postcard`, which tells apart variants that
-/// MessagePack encodes alike.
+/// compares encodings: MessagePack, and for an opaque part also `postcard`, which tells apart
+/// variants that MessagePack encodes alike.
 fn read_back<V: Serialize + DeserializeOwned>(
     value: &(impl Serialize + ?Sized),
     bytes: &[u8],
@@ -293,9 +227,11 @@ fn read_back<V: Serialize + DeserializeOwned>(
     let again = trace_plainly(&read)?;
 
     // `postcard` cannot encode a flattened struct, for which the first comparison must do.
-    let before = postcard::to_vec(value).unwrap_or_default();
-    let after = postcard::to_vec(&read).unwrap_or_default();
-    if !has_same_bytes(bytes, &again) || !has_same_bytes(&before, &after) {
+    let has_same_variants = || {
+        let before = postcard::to_vec(value).unwrap_or_default();
+        has_same_bytes(&before, &postcard::to_vec(&read).unwrap_or_default())
+    };
+    if !has_same_bytes(bytes, &again) || findings.depends_on_data.get() && !has_same_variants() {
         return Err(unstorable(MISREAD));
     }
     Ok(())

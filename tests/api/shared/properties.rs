@@ -85,7 +85,7 @@ fn a_value_is_read_back_as_it_was_or_not_at_all() {
     struct Account {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         limit: Option<Option<u8>>,
-        balance: i64,
+        balance: i128,
     }
 
     let (_place, db) = open();
@@ -96,7 +96,9 @@ fn a_value_is_read_back_as_it_was_or_not_at_all() {
 
     let new = db.typed_keyspace::<(String, u8), Account>("accounts").unwrap();
     assert_eq!(new.get(&small).unwrap(), Some(Account { limit: None, balance: 101 }));
-    assert!(matches!(new.get(&large), Err(Error::WrongType { .. })));
+    assert_eq!(new.get(&large).unwrap().unwrap().balance, u64::MAX.into());
+    new.put(&large, Account { limit: None, balance: -1 }).unwrap();
+    assert!(matches!(old.get(&large), Err(Error::WrongType { .. })));
     assert_eq!(new.prefix(&small.0).try_count().unwrap(), 1);
 
     new.put(&small, Account::default()).unwrap();

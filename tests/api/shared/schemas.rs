@@ -33,19 +33,36 @@ mod new {
 }
 
 #[test]
-fn of_two_incompatible_key_types_only_one_opens_a_new_keyspace() {
+fn of_two_incompatible_key_types_only_one_writes_to_a_new_keyspace() {
     let (place, db) = open();
     let other = place.elsewhere(&db);
     for name in ["a", "b", "c", "d"] {
         let outcomes = std::thread::scope(|scope| {
-            let old = scope.spawn(|| db.typed_keyspace::<old::Key, u8>(name).map(drop));
-            [other.typed_keyspace::<new::Key, u8>(name).map(drop), old.join().unwrap()]
+            let old =
+                scope.spawn(|| db.typed_keyspace::<old::Key, u8>(name)?.put(old::Key::User(1), 1));
+            let new = other.typed_keyspace::<new::Key, u8>(name);
+            [new.and_then(|keys| keys.put(new::Key::User(1), 2)), old.join().unwrap()]
         });
-        assert!(matches!(
-            outcomes,
-            [Ok(()), Err(Error::WrongType { .. })] | [Err(Error::WrongType { .. }), Ok(())]
-        ));
+        assert!(matches!(outcomes, [Ok(()), Err(_)] | [Err(_), Ok(())]), "{outcomes:?}");
+        assert_eq!(db.raw_keyspace(name).unwrap().unwrap().iter().try_count().unwrap(), 1);
     }
+}
+
+#[test]
+fn only_an_empty_keyspace_takes_a_new_key_type() {
+    let (place, db) = open();
+    let old = db.expiring_keyspace::<u32, u8>("keys").unwrap();
+    old.put(1, 1).unwrap();
+    let other = place.elsewhere(&db);
+    assert!(matches!(other.typed_keyspace::<u64, u8>("keys"), Err(Error::WrongType { .. })));
+
+    old.delete(1).unwrap();
+    assert!(matches!(other.keyspace("keys"), Err(Error::WrongType { .. })));
+    let new = other.typed_keyspace::<u64, u8>("keys").unwrap();
+    new.put_with_ttl(2, 2, crate::PATIENCE).unwrap();
+    old.put(1, 1).unwrap_err();
+    assert_eq!(new.iter().collect::<Result<Vec<_>, _>>().unwrap(), [(2, 2)]);
+    assert_eq!(db.keyspace_names().unwrap(), ["default", "keys"]);
 }
 
 #[test]

@@ -45,7 +45,7 @@ impl Abandoned {
         // This gets the reply of the command, or else takes its place in the executor.
         match self.execute(Some(group), &[b"exists", key], receipt).await {
             Some(reply) if !reply.starts_with(b"-") => self.put_back(&reply).await,
-            _ => warn(key),
+            _ => warn(),
         }
     }
 
@@ -56,7 +56,7 @@ impl Abandoned {
 
         let count = self.execute(None, &words, receipt).await;
         if !count.is_some_and(|count| count.starts_with(b":")) {
-            warn(words[1]);
+            warn();
         }
     }
 
@@ -107,9 +107,9 @@ impl Abandoned {
     }
 }
 
-fn warn(key: &[u8]) {
-    let key = key.escape_ascii();
-    tracing::warn!(%key, "an element that was popped for a disconnected client may be lost");
+/// The key is left out, because no log line quotes data.
+fn warn() {
+    tracing::warn!("an element that was popped for a disconnected client may be lost");
 }
 
 /// Returns the command that restores what `command` has removed, if it has.

@@ -6,7 +6,7 @@
 use std::any::type_name;
 use std::collections::BTreeMap;
 
-use serde::de::value::U32Deserializer;
+use serde::de::value::{StrDeserializer, U32Deserializer};
 use serde::de::{self, DeserializeSeed, Visitor};
 
 use super::{DEPTH_MAX, Name, Stop};
@@ -72,19 +72,41 @@ pub(super) fn sample<'de, T: DeserializeSeed<'de>>(
         return Err(Stop::Other);
     }
 
-    let value = Sampler { choices, rust_type: "", depth: 0 }.part(seed)?;
-    choices.trail.clear();
-    Ok(value)
+    Sampler::new(choices, None).part(seed, None)
 }
 
-struct Sampler<'a> {
+/// Leads to one struct in a value, which gets only some of its fields.
+#[derive(Clone, Copy)]
+pub(super) struct Route<'a> {
+    /// The positions of the parts on the way.
+    pub steps: &'a [usize],
+    pub fields: &'a [String],
+}
+
+pub(super) struct Sampler<'a> {
     choices: &'a mut Choices,
+    route: Option<Route<'a>>,
     rust_type: Name,
     depth: usize,
 }
 
-impl<'de> Sampler<'_> {
-    fn part<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value> {
+impl<'a, 'de> Sampler<'a> {
+    pub(super) fn new(choices: &'a mut Choices, route: Option<Route<'a>>) -> Self {
+        choices.trail.clear();
+        Self { choices, route, rust_type: "", depth: 0 }
+    }
+
+    /// Returns the rest of the route, if that leads through the part at `position`.
+    fn route_through(&self, position: usize) -> Option<Route<'a>> {
+        let route = self.route?;
+        Some(Route { steps: route.steps.strip_prefix(&[position])?, ..route })
+    }
+
+    fn part<T: DeserializeSeed<'de>>(
+        &mut self,
+        seed: T,
+        route: Option<Route<'_>>,
+    ) -> Result<T::Value> {
         // The first variant of an enum can contain that enum.
         if self.depth == DEPTH_MAX {
             return Err(Stop::Other);
@@ -92,8 +114,8 @@ impl<'de> Sampler<'_> {
 
         let trail_len = self.choices.trail.len();
         let rust_type = type_name::<T::Value>();
-        let value =
-            seed.deserialize(Sampler { choices: self.choices, rust_type, depth: self.depth + 1 })?;
+        let depth = self.depth + 1;
+        let value = seed.deserialize(Sampler { choices: self.choices, route, rust_type, depth })?;
 
         // The part has accepted its sample, so a later failure is not due to that.
         self.choices.trail.truncate(trail_len);
@@ -147,21 +169,25 @@ impl<'de> de::Deserializer<'de> for Sampler<'_> {
         };
         deserialize_unit() | deserialize_unit_struct(Name) | deserialize_ignored_any()
             => |_, visitor| visitor.visit_unit();
-        deserialize_identifier() => |_, _visitor| Err(Stop::Other);
-        deserialize_option() => |_, visitor| visitor.visit_none();
+        deserialize_identifier() => |_, visitor| visitor.visit_u64(0);
+        deserialize_option() => |sampler, visitor| match sampler.route_through(0) {
+            None => visitor.visit_none(),
+            route => visitor.visit_some(Sampler { route, ..sampler }),
+        };
         deserialize_newtype_struct(Name) => |inner, visitor| visitor.visit_newtype_struct(inner);
         deserialize_seq() => |mut sampler, visitor| {
             // A collection may have to have an element.
-            let left = sampler.choose(2);
-            visitor.visit_seq(Fields { sampler, left })
+            let len = if sampler.route.is_some() { 1 } else { sampler.choose(2) };
+            sampler.deserialize_tuple(len, visitor)
         };
-        deserialize_map() => |_, visitor| {
-            visitor.visit_map(de::value::MapDeserializer::new(std::iter::empty::<((), ())>()))
+        deserialize_map() => |sampler, visitor| {
+            let positions = 0..if sampler.route.is_some() { 2 } else { 0 };
+            visitor.visit_map(Fields { sampler, positions, names: None })
         };
     }
 
-    fn deserialize_tuple<V: Visitor<'de>>(self, left: usize, visitor: V) -> Result<V::Value> {
-        visitor.visit_seq(Fields { sampler: self, left })
+    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value> {
+        visitor.visit_seq(Fields { sampler: self, positions: 0..len, names: None })
     }
 
     fn deserialize_tuple_struct<V>(self, _: Name, len: usize, visitor: V) -> Result<V::Value>
@@ -175,14 +201,20 @@ impl<'de> de::Deserializer<'de> for Sampler<'_> {
     where
         V: Visitor<'de>,
     {
-        self.deserialize_tuple(fields.len(), visitor)
+        let Some(Route { steps: [], fields: names }) = self.route else {
+            return self.deserialize_tuple(fields.len(), visitor);
+        };
+        visitor.visit_map(Fields { sampler: self, positions: 0..names.len(), names: Some(names) })
     }
 
     fn deserialize_enum<V>(mut self, _: Name, variants: &[Name], visitor: V) -> Result<V::Value>
     where
         V: Visitor<'de>,
     {
-        visitor.visit_enum(Variant { position: self.choose(variants.len()), sampler: self })
+        let on_route = self.route.and_then(|route| route.steps.first().copied());
+        let position = on_route.unwrap_or_else(|| self.choose(variants.len()));
+        self.route = self.route_through(position);
+        visitor.visit_enum(Variant { position, sampler: self })
     }
 
     fn is_human_readable(&self) -> bool {
@@ -192,16 +224,31 @@ impl<'de> de::Deserializer<'de> for Sampler<'_> {
 
 struct Fields<'a> {
     sampler: Sampler<'a>,
-    left: usize,
+    positions: std::ops::Range<usize>,
+    /// The keys of a struct's fields. Those of a map are parts, like its values.
+    names: Option<&'a [String]>,
 }
 
 impl<'de> de::SeqAccess<'de> for Fields<'_> {
     type Error = Stop;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
-        let Some(left) = self.left.checked_sub(1) else { return Ok(None) };
-        self.left = left;
-        self.sampler.part(seed).map(Some)
+        let next = self.positions.next();
+        next.map(|at| self.sampler.part(seed, self.sampler.route_through(at))).transpose()
+    }
+}
+
+impl<'de> de::MapAccess<'de> for Fields<'_> {
+    type Error = Stop;
+
+    fn next_key_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>> {
+        let Some(names) = self.names else { return de::SeqAccess::next_element_seed(self, seed) };
+        let name = names.get(self.positions.start);
+        name.map(|name| seed.deserialize(StrDeserializer::new(name))).transpose()
+    }
+
+    fn next_value_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<T::Value> {
+        de::SeqAccess::next_element_seed(self, seed)?.ok_or(Stop::Other)
     }
 }
 
@@ -228,14 +275,18 @@ impl<'de> de::VariantAccess<'de> for Sampler<'_> {
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(mut self, seed: T) -> Result<T::Value> {
-        self.part(seed)
+        self.part(seed, self.route)
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value> {
         de::Deserializer::deserialize_tuple(self, len, visitor)
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, fields: &[Name], visitor: V) -> Result<V::Value> {
-        self.tuple_variant(fields.len(), visitor)
+    fn struct_variant<V: Visitor<'de>>(
+        self,
+        fields: &'static [Name],
+        visitor: V,
+    ) -> Result<V::Value> {
+        de::Deserializer::deserialize_struct(self, "", fields, visitor)
     }
 }

@@ -7,7 +7,7 @@ use serde::de::value::{MapDeserializer, StrDeserializer, U32Deserializer};
 use serde::de::{self, DeserializeSeed, Visitor};
 
 use super::sampler::sample;
-use super::{Content, Name, Pass, Request, Step, Stop};
+use super::{Content, Name, Owner, Pass, Request, Step, Stop};
 use crate::keys::schema::shape::Kind;
 
 type Result<T> = std::result::Result<T, Stop>;
@@ -16,34 +16,44 @@ pub(super) struct Walker<'a, 'b> {
     /// The steps that are still to be taken.
     path: &'a [Step],
     pass: &'a mut Pass<'b>,
+    owner: Owner,
 }
 
 impl<'a, 'b> Walker<'a, 'b> {
     pub(super) fn new(path: &'a [Step], pass: &'a mut Pass<'b>) -> Self {
-        Self { path, pass }
+        Self { path, pass, owner: Owner::default() }
     }
 
-    /// Takes the next step. At the end of the path, this notes the request and ends the pass.
-    fn enter(self, request: Request) -> Result<Parts<'a, 'b>> {
+    /// Notes that the next request is for a part of type `T`.
+    pub(super) fn of<T>(self) -> Self {
+        Self { owner: Owner { name: type_name::<T>(), size: size_of::<T>() }, ..self }
+    }
+
+    /// Takes the next step for the visitor `V`. At the end of the path, this notes the request and
+    /// ends the pass.
+    fn enter<'de, V: Visitor<'de>>(
+        self,
+        content: Content,
+        name: Option<Name>,
+    ) -> Result<Parts<'a, 'b>> {
         let Some((&step, path)) = self.path.split_first() else {
-            self.pass.found = Some(request);
+            // The fields of a variant are built into the enum, which is no recursion.
+            let rust_type = (!self.owner.name.is_empty()).then(type_name::<V::Value>);
+            let visitor = type_name::<V>();
+            self.pass.found =
+                Some(Request { content, rust_type, name, owner: self.owner, visitor });
             return Err(Stop::Other);
         };
-        Ok(Parts { step, rest: Self { path, pass: self.pass } })
+        Ok(Parts { step, rest: Self { path, ..self } })
     }
 
-    fn leaf<T>(self, content: Content, name: Option<Name>) -> Result<T> {
-        self.enter(Request { content, rust_type: None, name }).and(Err(Stop::Other))
+    fn leaf<'de, V: Visitor<'de>>(self, content: Content, name: Option<Name>) -> Result<V::Value> {
+        self.enter::<V>(content, name).and(Err(Stop::Other))
     }
 
     fn reborrow(&mut self) -> Walker<'_, 'b> {
-        Walker { path: self.path, pass: self.pass }
+        Walker::new(self.path, self.pass)
     }
-}
-
-/// Returns the request for a `T`.
-fn request<T>(content: Content, name: Option<Name>) -> Request {
-    Request { content, rust_type: Some(type_name::<T>()), name }
 }
 
 fn scalar(name: &str) -> Content {
@@ -53,7 +63,7 @@ fn scalar(name: &str) -> Content {
 macro_rules! leaves {
     ($($method:ident: $content:expr),* $(,)?) => {$(
         fn $method<V: Visitor<'de>>(self, _: V) -> Result<V::Value> {
-            self.leaf($content, None)
+            self.leaf::<V>($content, None)
         }
     )*};
 }
@@ -82,18 +92,20 @@ impl<'de> de::Deserializer<'de> for Walker<'_, '_> {
         let empty = MapDeserializer::new(std::iter::empty::<((), ())>());
         let loses_nothing = type_name::<V::Value>().starts_with("serde_json::")
             || matches!(visitor.visit_map(empty), Err(Stop::InvalidType));
-        self.leaf(
+        self.leaf::<V>(
             if loses_nothing { scalar("any") } else { Content::Unnamed(Kind::Opaque, 0) },
             None,
         )
     }
 
     fn deserialize_unit_struct<V: Visitor<'de>>(self, name: Name, _: V) -> Result<V::Value> {
-        self.leaf(Content::Unnamed(Kind::Tuple, 0), Some(name))
+        self.leaf::<V>(Content::Unnamed(Kind::Tuple, 0), Some(name))
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let parts = self.enter(request::<V::Value>(Content::Unnamed(Kind::Option, 1), None))?;
+        let mut parts = self.enter::<V>(Content::Unnamed(Kind::Option, 1), None)?;
+        let name = type_name::<V::Value>();
+        parts.rest.owner.name = name.strip_prefix("core::option::Option<").unwrap_or(name);
         visitor.visit_some(parts.rest)
     }
 
@@ -101,22 +113,24 @@ impl<'de> de::Deserializer<'de> for Walker<'_, '_> {
     where
         V: Visitor<'de>,
     {
-        let parts = self.enter(request::<V::Value>(Content::Newtype, Some(name)))?;
+        let parts = self.enter::<V>(Content::Newtype, Some(name))?;
+        // Only a sequence shows the type of the content. Derived code accepts one.
+        if type_name::<V>().contains("::__Visitor") {
+            return visitor.visit_seq(parts);
+        }
         visitor.visit_newtype_struct(parts.rest)
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        visitor
-            .visit_seq(self.enter(request::<V::Value>(Content::Unnamed(Kind::Sequence, 1), None))?)
+        visitor.visit_seq(self.enter::<V>(Content::Unnamed(Kind::Sequence, 1), None)?)
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        visitor.visit_map(self.enter(request::<V::Value>(Content::Unnamed(Kind::Map, 2), None))?)
+        visitor.visit_map(self.enter::<V>(Content::Unnamed(Kind::Map, 2), None)?)
     }
 
     fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value> {
-        visitor
-            .visit_seq(self.enter(request::<V::Value>(Content::Unnamed(Kind::Tuple, len), None))?)
+        visitor.visit_seq(self.enter::<V>(Content::Unnamed(Kind::Tuple, len), None)?)
     }
 
     fn deserialize_tuple_struct<V>(self, name: Name, len: usize, visitor: V) -> Result<V::Value>
@@ -124,7 +138,7 @@ impl<'de> de::Deserializer<'de> for Walker<'_, '_> {
         V: Visitor<'de>,
     {
         let content = Content::Unnamed(Kind::Tuple, len);
-        visitor.visit_seq(self.enter(request::<V::Value>(content, Some(name)))?)
+        visitor.visit_seq(self.enter::<V>(content, Some(name))?)
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -134,7 +148,7 @@ impl<'de> de::Deserializer<'de> for Walker<'_, '_> {
         visitor: V,
     ) -> Result<V::Value> {
         let content = Content::Named(Kind::Struct, fields);
-        self.enter(request::<V::Value>(content, Some(name)))?.visit_fields(visitor)
+        self.enter::<V>(content, Some(name))?.visit_fields(visitor)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -144,7 +158,7 @@ impl<'de> de::Deserializer<'de> for Walker<'_, '_> {
         visitor: V,
     ) -> Result<V::Value> {
         let content = Content::Named(Kind::Enum, variants);
-        visitor.visit_enum(self.enter(request::<V::Value>(content, Some(name)))?)
+        visitor.visit_enum(self.enter::<V>(content, Some(name))?)
     }
 
     fn is_human_readable(&self) -> bool {
@@ -156,16 +170,16 @@ impl<'de> de::VariantAccess<'de> for Walker<'_, '_> {
     type Error = Stop;
 
     fn unit_variant(self) -> Result<()> {
-        self.leaf(Content::Unnamed(Kind::Tuple, 0), None)
+        self.leaf::<de::IgnoredAny>(Content::Unnamed(Kind::Tuple, 0), None).map(drop)
     }
 
     fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value> {
-        seed.deserialize(self)
+        seed.deserialize(self.of::<T::Value>())
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value> {
         let content = Content::Unnamed(Kind::Tuple, len);
-        visitor.visit_seq(self.enter(Request { content, rust_type: None, name: None })?)
+        visitor.visit_seq(self.enter::<V>(content, None)?)
     }
 
     fn struct_variant<V>(self, fields: &'static [Name], visitor: V) -> Result<V::Value>
@@ -173,7 +187,7 @@ impl<'de> de::VariantAccess<'de> for Walker<'_, '_> {
         V: Visitor<'de>,
     {
         let content = Content::Named(Kind::Struct, fields);
-        self.enter(Request { content, rust_type: None, name: None })?.visit_fields(visitor)
+        self.enter::<V>(content, None)?.visit_fields(visitor)
     }
 }
 
@@ -199,7 +213,7 @@ impl<'de> Parts<'_, '_> {
         }
 
         // The pass ends here, even if the type has swallowed the error of its part.
-        seed.deserialize(self.rest.reborrow()).and(Err(Stop::Other))
+        seed.deserialize(self.rest.reborrow().of::<T::Value>()).and(Err(Stop::Other))
     }
 
     fn identify<T: DeserializeSeed<'de>>(&mut self, seed: T, name: Name) -> Result<T::Value> {
@@ -249,6 +263,6 @@ impl<'a, 'b, 'de> de::EnumAccess<'de> for Parts<'a, 'b> {
             Step::Named(name) => self.identify(seed, name),
             Step::Position(position) => seed.deserialize(U32Deserializer::new(position as u32)),
         };
-        Ok((variant?, self.rest))
+        Ok((variant?, Walker::new(self.rest.path, self.rest.pass)))
     }
 }
