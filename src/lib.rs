@@ -123,8 +123,6 @@ pub use api::operating::backup;
 #[cfg(feature = "metrics")]
 pub use api::operating::metrics::metrics;
 #[doc(hidden)]
-pub use api::operating::repair::cut_log;
-#[doc(hidden)]
 pub use api::operating::salvage::salvage_with;
 pub use api::operating::salvage::{LostRange, Salvaged, salvage};
 #[cfg(feature = "replicated")]

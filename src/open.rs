@@ -74,7 +74,7 @@ impl Db {
         path: &Path,
         options: &Options,
     ) -> Result<Db> {
-        let writer = Writer::new(engine, role, options)?.in_dir(&disk, path, options);
+        let writer = Writer::new(engine, role, options)?.in_dir(&disk, path, options)?;
         Ok(Db::of(Arc::new(Store::new(writer, disk, path, options)?)))
     }
 }

@@ -3,8 +3,7 @@
 //! Without `--apply` the command only prints its plan. `--apply` alone makes repairs that lose
 //! nothing: it restores headers, lengths and markers, and drops corrupt entries that are already in
 //! tables. Truncating the log at a corruption can lose acknowledged entries, so the user must
-//! confirm the first lost position with `--lose-from`. A local store of the library then continues
-//! after a gap in its positions, so that its change feed refuses the lost ones.
+//! confirm the first lost position with `--lose-from`.
 //!
 //! The command refuses to act if another node has the data: peers repair a cluster node when it
 //! starts, and a primary resynchronizes its replica. Every changed file is first copied next to the
@@ -172,8 +171,6 @@ struct Report {
     left: usize,
     /// Whether a program opened the store after the repair, which prevents verifying it again.
     is_started: bool,
-    /// Whether the log continues after a gap, and not at the first discarded position.
-    has_gap: bool,
     /// Whether the node stopped during a full sync, which it resumes at start-up.
     is_unfinished: bool,
     /// Advice for the corruption outside the log, if it can be fixed without a backup.
@@ -221,7 +218,6 @@ fn repair(args: &RepairArgs, owner: &dyn Owner) -> Result<Report> {
         flushed: found.flushed,
         left: 0,
         is_started: false,
-        has_gap: false,
         is_unfinished: found.copy().is_some(),
         command: args.store.command("repair")
             + if args.without_peers { " --without-peers" } else { "" },
@@ -248,15 +244,10 @@ fn repair(args: &RepairArgs, owner: &dyn Owner) -> Result<Report> {
             strandline::discard_journal(&**store.disk(), store.dir())?;
             // A replica's commit point would prove the loss that the operator has just accepted.
             remove_durably(&**store.disk(), &store.file(COMMIT_POINT_FILE))?;
-            report.has_gap = is_local(&store);
         }
 
         store.release_log();
-        let salvage = if report.has_gap {
-            strandline::cut_log(store.disk(), store.dir(), needed, lose_from)?
-        } else {
-            Salvage::apply(&**store.disk(), &store.log(), needed, lose_from)?
-        };
+        let salvage = Salvage::apply(&**store.disk(), &store.log(), needed, lose_from)?;
         report.salvage = judged(salvage);
         report.is_started = report.salvage.is_applied && !store.lock_again()?;
         if report.salvage.is_applied && !report.is_started {
@@ -273,12 +264,6 @@ fn repair(args: &RepairArgs, owner: &dyn Owner) -> Result<Report> {
     report.salvage.backups.extend(journal);
     report.other_corruptions = found.other_corruptions;
     Ok(report)
-}
-
-/// Whether this is a local store of the library.
-fn is_local(store: &OfflineStore) -> bool {
-    store.group() == GroupId::FIRST
-        && !(store.is_of_node() || store.is_of_server() || store.is_restored())
 }
 
 /// Returns the shell command that moves the tables out of the way.
@@ -411,12 +396,6 @@ impl Report {
                     "repaired without loss; the store has been started".into()
                 }
                 (None, _) => "repaired without loss: start the store".into(),
-                (Some(_), _) if self.has_gap => {
-                    "repaired: the log continues after a gap in the positions, and the tables hold \
-                     the entries that it kept; the remains of the discarded entries are kept in \
-                     the files named above"
-                        .into()
-                }
                 (Some(cut), _) => format!(
                     "repaired: the log continues at position {}; the remains of the discarded \
                      entries are kept in the files named above",

@@ -66,6 +66,7 @@ mod buffer;
 pub mod canary;
 mod durable_writes;
 mod error;
+mod local_path;
 #[doc(hidden)]
 pub mod memory;
 mod parallel;
@@ -94,6 +95,7 @@ pub use durable_writes::{write_all, write_now};
 pub use error::{Error, Result};
 #[doc(hidden)]
 pub use error::{STORE_ADMIN, admin_program, repair_advice, set_admin_program};
+pub use local_path::check_local_path;
 pub use parallel::parallel_map;
 pub use platform::is_portable;
 pub use read::{ReadRequest, addressable_len, read_together, twice};

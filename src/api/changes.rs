@@ -1,13 +1,14 @@
 //! The change feed, which decodes commits from the WAL.
 //!
-//! A feed stores nothing on disk. A `Position` is a log index, and the feed reads the entries after
-//! it, as far as they are committed and applied. It leaves out the entries that changed nothing for
-//! the program: internal rows, the entries of Raft itself, and refused or repeated requests.
+//! A feed stores nothing on disk. A `Position` stands for a log index, and the feed reads the
+//! entries after it, as far as they are committed and applied. It leaves out the entries that
+//! changed nothing for the program: internal rows, the entries of Raft itself, and refused or
+//! repeated requests.
 //!
 //! A replicated store logs a large commit as several `FRAGMENT` entries and a final `JOIN` entry.
 //! The feed collects the fragments, and reports the commit at the position of the `JOIN`.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -22,24 +23,17 @@ use strandline_engine::{
 
 use crate::commit::{is_internal, lock};
 use crate::keys::layout::Layout;
-use crate::state::gap;
-use crate::state::gap::Gap;
+use crate::state::positions::Positions;
 use crate::store::Store;
-use crate::upkeep::cleaning::feeds::Bookmark;
+use crate::upkeep::cleaning::feeds::{Bookmark, READ_AHEAD_MAX, ReadAhead};
 use crate::{Bytes, Error, KeyType, Keyspace, Result, Value, ValueType};
 
-/// A feed copies about this many bytes out of the WAL at a time.
-const READ_AHEAD_LEN: usize = 1 << 20;
-
-/// The number of a commit. The numbers rise from 1, across restarts, and have gaps where the store
-/// has made commits of its own. In a replicated store they are the same on every node.
+/// The number of a commit, which it has for good and on every node. Positions rise, but do not
+/// count commits: they jump by billions when a store is opened or elects a leader.
 ///
-/// A checkpoint and a restored backup skip billions of numbers before their first commit, so that
-/// they use none of the original's again. So does a store that a forced recovery has rebuilt.
-///
-/// The position of a durable commit is permanent within a [timeline](crate::Db::timeline). If a
-/// crash loses commits at [`Durability::Memory`](crate::Durability::Memory), their positions are
-/// used again.
+/// No other commit gets the same position, even if a crash or a repair loses this one, or the store
+/// is restored, put back from a copy or created again. The change feed therefore refuses a position
+/// whose commit the store does not have.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position(pub u64);
 
@@ -68,6 +62,9 @@ pub struct Commit<K = Vec<u8>, V = Value> {
     pub is_expiry: bool,
     /// The keyspaces whose keys it changes, with the names that they had then.
     keyspaces: Vec<(KeyspaceId, String)>,
+    /// The identity of its store, and the index of its entry.
+    store: u64,
+    index: Index,
 }
 
 impl<K, V> Commit<K, V> {
@@ -78,6 +75,8 @@ impl<K, V> Commit<K, V> {
             changes: Vec::new(),
             is_expiry: false,
             keyspaces: Vec::new(),
+            store: 0,
+            index: Index(0),
         }
     }
 }
@@ -110,13 +109,21 @@ impl Commit {
     ///
     /// # Errors
     ///
-    /// [`Error::WrongType`] if a key or a value cannot be decoded.
+    /// - [`Error::WrongType`] if a key or a value cannot be decoded.
+    /// - [`Error::InvalidArgument`] if the handle is of another store.
+    /// - [`Error::KeyspaceDropped`] or [`Error::KeyspaceReplaced`] if an earlier commit has dropped
+    ///   the keyspace, or given its name to another. Open the keyspace again, and repeat the call.
     pub fn changes_in<K: KeyType, V: ValueType>(
         &self,
         keyspace: &Keyspace<K, V>,
     ) -> Result<Vec<Change<K::Owned, V::Owned>>> {
         let store = keyspace.store();
+        if store.identity() != self.store {
+            let reason = format!("keyspace {:?} belongs to another store", keyspace.name());
+            return Err(Error::InvalidArgument(reason));
+        }
         let id = keyspace.id_in(store)?;
+        keyspace.check_valid_at(Index(self.index.0 - 1))?;
         let Some((_, name)) = self.keyspaces.iter().find(|(known, _)| *known == id) else {
             return Ok(Vec::new());
         };
@@ -215,8 +222,8 @@ pub enum Change<K = Vec<u8>, V = Value> {
 /// falls further behind gets [`Error::ChangesTrimmed`]. It must then take a snapshot, call
 /// [`Db::sync`](crate::Db::sync), copy the snapshot, and follow the changes after its position.
 ///
-/// The same error refuses the position of a commit that a restore has undone, and any position from
-/// before the forced recovery of a replicated store.
+/// The same error refuses the [position](Position) of a commit that the store does not have, as
+/// after a restore, and any position from before the forced recovery of a replicated store.
 ///
 /// A node that lacks retained commits, as after it has joined, fetches them from the other nodes.
 ///
@@ -243,10 +250,10 @@ pub enum Change<K = Vec<u8>, V = Value> {
 pub struct ChangeFeed<K = Bytes, V = Bytes> {
     /// The log index of the last entry that was returned or skipped.
     position: Position,
-    /// Turns log indexes into the positions that programs see.
-    gap: Gap,
+    /// The shift of the store's positions when the feed began. A recovery changes it.
+    shift: u64,
     /// The entries after `position`, copied out of the WAL.
-    entries: VecDeque<Vec<u8>>,
+    entries: ReadAhead,
     /// The fragments of a replicated store's large commits that the feed has passed, by index. They
     /// are kept because the WAL may be trimmed before the commit is complete.
     fragments: BTreeMap<Index, Vec<u8>>,
@@ -301,17 +308,16 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     ) -> Result<Self> {
         store.writer_unchecked().role().check_feed()?;
         let wal = store.current()?.log().clone();
-        let gap = store.gap();
-        let oldest = Position(wal.first().0 - 1);
-        let last = Position(wal.last().0.max(store.applied().0));
-        let trimmed = Error::ChangesTrimmed { position, oldest: gap.shifted(oldest) };
+        let last = Index(wal.last().0.max(store.applied().0));
+        let positions = store.positions();
+        let oldest = Index(wal.first().0 - 1).max(positions.epochs.known_from());
+        let trimmed = Error::ChangesTrimmed { position, oldest: positions.of(oldest) };
 
-        // A position far ahead is from after the gap of another copy. One that is only a little
-        // ahead can be the writer's, if this store is read-only.
-        let is_near = |index: &Index| index.0.saturating_sub(last.0) < gap::LEN_MIN / 2;
-        let index = gap.index(position).filter(is_near).ok_or(trimmed)?;
-        if index.0 > last.0 {
-            let last = gap.shifted(last);
+        let writer = store.writer()?;
+        let index = writer.role().index_of(&writer, position, last)?.ok_or(trimmed)?;
+        drop(writer);
+        if index > last {
+            let last = positions.of(last);
             let reason = format!("position {position} is after the store's last commit, {last}");
             return Err(Error::InvalidArgument(reason));
         }
@@ -320,7 +326,9 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         let is_dropped = only.is_some_and(|keyspace| store.check_keyspace(keyspace).is_err());
         let end = is_dropped.then(|| Position(store.applied().0));
         let bookmark = store.feeds().register(index, only);
-        let mut feed = Self { position: Position(index.0), end, gap, ..Self::at(store, bookmark) };
+        let shift = positions.shift;
+        let mut feed =
+            Self { position: Position(index.0), end, shift, ..Self::at(store, bookmark) };
 
         // Only the other replicas can tell whether the commits before this node's log are gone.
         if index.0 < oldest.0 {
@@ -332,10 +340,10 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     fn at(store: Arc<Store>, bookmark: Arc<Bookmark>) -> Self {
         Self {
             position: Position(bookmark.read().0),
-            entries: VecDeque::new(),
+            entries: ReadAhead::default(),
             fragments: BTreeMap::new(),
             fragments_term: 0,
-            gap: store.gap(),
+            shift: store.positions().shift,
             store,
             only: bookmark.only(),
             bookmark,
@@ -349,7 +357,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
 
     /// Returns the position after which the feed continues.
     pub fn position(&self) -> Position {
-        self.gap.position(Index(self.position.0))
+        Positions { shift: self.shift, ..self.store.positions() }.of(Index(self.position.0))
     }
 
     /// Turns the log indexes in an error into positions.
@@ -357,7 +365,7 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         let Error::ChangesTrimmed { oldest, .. } = error else { return error };
         Error::ChangesTrimmed {
             position: self.position(),
-            oldest: self.store.gap().shifted(oldest),
+            oldest: self.store.positions().of(Index(oldest.0)),
         }
     }
 
@@ -443,8 +451,10 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
                 self.store.check_keyspace(keyspace)?;
             }
 
-            // After a recovery, the next entry may be of either history.
-            let passed = if self.store.gap() == self.gap {
+            // After a recovery, the next entry may be of either history. A replica also forgets the
+            // positions of old terms.
+            let Positions { epochs, shift } = self.store.positions();
+            let passed = if shift == self.shift && self.position.0 + 1 >= epochs.known_from().0 {
                 self.pass_entry(on_fetch)
             } else {
                 let oldest = Position(self.store.applied().0);
@@ -457,7 +467,9 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
             if !commit.changes.is_empty() {
                 // The deadline of an earlier probe must not end a later wait for a leader.
                 *lock(&self.probe) = None;
-                return Ok(Some(Commit { position: self.position(), ..commit }));
+                let store = self.store.identity();
+                let index = Index(self.position.0);
+                return Ok(Some(Commit { position: self.position(), store, index, ..commit }));
             }
         }
     }
@@ -513,11 +525,14 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     fn read_ahead(&mut self, on_fetch: OnFetch) -> Result<()> {
         loop {
             self.position = Position(self.bookmark.read().0);
-            match self.read_entries(self.position, on_fetch) {
+            let len_max = self.store.feeds().share(&*self.store.engine()?);
+            match self.read_entries(self.position, len_max, on_fetch) {
                 // An erasure has skipped entries for this feed and trimmed them meanwhile.
                 Err(_) if self.bookmark.read().0 > self.position.0 => {}
                 entries => {
-                    self.entries = entries?.unwrap_or_default();
+                    let entries = entries?.unwrap_or_default();
+                    self.entries =
+                        self.store.feeds().keep(&*self.store.engine()?, entries, len_max);
                     self.bookmark.advance(Index(self.position.0 + self.entries.len() as u64));
                     return Ok(());
                 }
@@ -570,8 +585,9 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
     fn read_entries(
         &self,
         after: Position,
+        len_max: usize,
         on_fetch: OnFetch,
-    ) -> Result<Option<VecDeque<Vec<u8>>>> {
+    ) -> Result<Option<Vec<Vec<u8>>>> {
         let earlier = lock(&self.fetch).take().filter(|(wanted, _)| *wanted == after);
         let writer = self.store.writer()?;
         let engine = writer.engine();
@@ -601,14 +617,14 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
                     entries?
                 }
             };
-            return if entries.is_empty() { Err(trimmed(first)) } else { Ok(Some(entries.into())) };
+            return if entries.is_empty() { Err(trimmed(first)) } else { Ok(Some(entries)) };
         }
 
-        match engine.read_log(Index(after.0), writer.committed()?, READ_AHEAD_LEN) {
+        match engine.read_log(Index(after.0), writer.committed()?, len_max) {
             Err(engine::Error::Wal(strandline_wal::Error::OutOfRange { first, .. })) => {
                 Err(trimmed(first))
             }
-            entries => Ok(Some(entries?.into())),
+            entries => Ok(Some(entries?)),
         }
     }
 
@@ -630,12 +646,15 @@ impl<K: KeyType, V: ValueType> ChangeFeed<K, V> {
         let (last, fragments) =
             missed.get_or_insert_with(|| (Position(join.first.0.saturating_sub(1)), Vec::new()));
         while last.0 < index.0 && fragments.len() < join.count as usize {
-            let entries = self.read_entries(*last, on_fetch).map_err(|error| match error {
-                Error::ChangesTrimmed { position, .. } => {
-                    Error::ChangesTrimmed { position, oldest: Position(index.0) }
-                }
-                error => error,
-            })?;
+            let entries =
+                self.read_entries(*last, READ_AHEAD_MAX, on_fetch).map_err(
+                    |error| match error {
+                        Error::ChangesTrimmed { position, .. } => {
+                            Error::ChangesTrimmed { position, oldest: Position(index.0) }
+                        }
+                        error => error,
+                    },
+                )?;
             let Some(entries) = entries else { return Ok(None) };
             if entries.is_empty() {
                 break;

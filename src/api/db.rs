@@ -19,7 +19,6 @@ use super::handles::retry::{transact, transact_async};
 use super::handles::schemas;
 use crate::commit::{Action, Write, is_internal};
 use crate::keys::layout::{Layout, TypeNames};
-use crate::state::gap;
 use crate::store::Store;
 use crate::upkeep::cleaning::{erase, purge};
 use crate::{
@@ -496,7 +495,21 @@ impl Db {
 
     /// Returns the position of the last commit that this node has applied.
     pub fn position(&self) -> Position {
-        self.store().gap().position(self.store().applied())
+        // The epochs are read last, so that they cover the index.
+        let applied = self.store().applied();
+        self.store().positions().of(applied)
+    }
+
+    /// Returns the number of log entries up to `position`, for a fuzzer that counts commits.
+    #[doc(hidden)]
+    pub fn index_of(&self, position: Position) -> Option<u64> {
+        self.store().positions().index(position).map(|index| index.0)
+    }
+
+    /// Reverses [`index_of`](Db::index_of).
+    #[doc(hidden)]
+    pub fn position_of(&self, index: u64) -> Position {
+        self.store().positions().of(engine::Index(index))
     }
 
     /// Returns a number that identifies the series of commits to which [`Position`]s refer, like a
@@ -524,10 +537,8 @@ impl Db {
     ///
     /// # Limitations
     ///
-    /// - An older copy of a local store's files has the same timeline, because nothing in those
-    ///   files shows that they were copied. Use a checkpoint or a backup instead.
-    /// - Do not rely on a new timeline after corruption has cost a local store its last commits.
-    ///   `store-admin repair` or `Statistics::has_suspect_tail` reports that loss.
+    /// A plain copy of a store's files has the same timeline, and so has a store that has lost its
+    /// last commits. Only their positions differ.
     pub fn timeline(&self) -> Result<u64> {
         let engine = self.store().current()?;
         self.store().writer()?.role().timeline(&engine)
@@ -554,7 +565,7 @@ impl Db {
     /// # Errors
     ///
     /// Those of [`Options::open`], and [`Error::Incompatible`] if the directory now holds
-    /// another store, or one that was restored from a backup. The store then keeps its old state.
+    /// another store, or one that lacks commits which the reader has seen. It then keeps its state.
     ///
     /// # Limitations
     ///
@@ -565,9 +576,6 @@ impl Db {
     ///   too.
     /// - Corruption at the end of the WAL looks like a write in progress. It is reported only once
     ///   a later write or the WAL's watermark proves that the missing writes were durable.
-    /// - The call does not notice that the directory was replaced by a copy of its files, if that
-    ///   copy has the same keyspaces and at least as many commits as the reader has seen. Such a
-    ///   copy has the identity of the original.
     pub fn catch_up(&self) -> Result<Position> {
         self.store().catch_up_with_files()?;
         Ok(self.position())
@@ -589,7 +597,7 @@ impl Db {
     /// # Errors
     ///
     /// [`Error::ChangesTrimmed`] if those commits are no longer in the WAL, or `after` is of a
-    /// commit that a restore has undone, or from before a forced recovery.
+    /// commit that this store does not have, or from before a forced recovery.
     /// [`Error::InvalidArgument`] if the store has not reached `after`, or is a stale replica.
     pub fn changes(&self, after: Position) -> Result<ChangeFeed> {
         ChangeFeed::new(Arc::clone(self.store()), after, None)
@@ -606,8 +614,8 @@ impl Db {
         self.store().check_directory()
     }
 
-    /// Removes from this node's files every value that was deleted, overwritten or expired before
-    /// the call, in any keyspace. That includes range deletions and dropped keyspaces.
+    /// Removes from this node's files every key and value that was deleted, overwritten or expired
+    /// before the call, in any keyspace. That includes range deletions and dropped keyspaces.
     ///
     /// Once the call has returned `Ok`, no crash brings such a value back. After an error or a crash
     /// during the call, the store is intact, and you call it again. Reads and writes continue
@@ -642,7 +650,7 @@ impl Db {
     /// - The call trims the WAL as far as [`retain_commits`](Options::retain_commits) and the open
     ///   change feeds of this `Db` allow. A feed that is opened later at an older position, or that is
     ///   in another process, can get [`Error::ChangesTrimmed`].
-    /// - Deleted *keys* and the names of keyspaces can remain, so keep secrets in values.
+    /// - The names of dropped keyspaces remain, so keep personal data out of them.
     /// - Backups, checkpoints and other copies keep their values. So can the free blocks of the
     ///   file system and of the device, because files are removed and not overwritten.
     /// - A replica that has not been erased can pass the values on, if it leads and sends a
@@ -705,13 +713,13 @@ impl Db {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidArgument`] if `path` exists and is not empty, [`Error::Corruption`] if a
-    /// table is [known to be corrupt](Db::corruption), or an error of the disk. After an error or a
-    /// crash, remove the directory. Its first file marks it as incomplete, so [`open`](Db::open)
-    /// refuses it.
+    /// [`Error::InvalidArgument`] if `path` is not empty, is a URL or starts with `~`,
+    /// [`Error::Corruption`] if a table is [known to be corrupt](Db::corruption), or an error of
+    /// the disk. After an error or a crash, remove the directory. Its first file marks it as
+    /// incomplete, so [`open`](Db::open) refuses it.
     pub fn checkpoint(&self, path: impl AsRef<Path>) -> Result<Position> {
         let path = path.as_ref();
-        engine::refuse_empty_path(path)?;
+        engine::check_path(path)?;
         let engine = self.store().current()?;
         // Tables are linked or copied unchecked. The copy gets a new WAL and manifest, so damage
         // to those does not reach it.
@@ -721,13 +729,12 @@ impl Db {
         let is_writer = !self.store().is_read_only();
         let Destination { disk, dir, wal } = Destination::open(self.store(), path)?;
 
-        let position = |index| self.store().gap().position(index);
-        let log_id = wal.new_log_id;
-        let history = |index| Some(gap::plan(log_id, index, position(index)));
+        let position = |index| self.store().positions().of(index);
+        let position_of = |index| Some(position(index).0);
 
         // Only a writer may use hard links. A table that a reader has flushed exists only in
         // memory, so a link would get the writer's table of the same name.
-        Ok(position(engine.checkpoint_with(disk, &dir, wal, is_writer, history)?))
+        Ok(position(engine.checkpoint_with(disk, &dir, wal, is_writer, position_of)?))
     }
 
     /// Cancels the calls of [`compact_range`](Keyspace::compact_range), in all keyspaces, and of

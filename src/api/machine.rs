@@ -196,6 +196,12 @@ impl Db {
         let store = Arc::clone(self.store());
         let writer = self.store().writer()?;
         writer.role().check_writable()?;
+
+        // A local store saves the time of commands there. On a full disk it goes without.
+        match super::handles::schemas::reserve_internal_keyspace(&store) {
+            Err(Error::DiskFull(_)) => {}
+            reserved => reserved?,
+        }
         writer.machine().register(Box::new(move |command, context| {
             #[cfg(feature = "simulation")]
             if store.replica().is_some_and(|replica| replica.host().discards_run()) {

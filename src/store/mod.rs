@@ -36,7 +36,7 @@ use crate::commit::{Action, Write, lock};
 use crate::keys::layout::Deadline;
 use crate::keys::losses::Losses;
 use crate::state::clock::ClockWatch;
-use crate::state::gap::Gap;
+use crate::state::positions::Positions;
 use crate::upkeep::cleaning::feeds::Feeds;
 use crate::upkeep::cleaning::purge;
 use crate::upkeep::monitor::Monitor;
@@ -86,7 +86,8 @@ pub(crate) struct Store {
     feeds: Feeds,
     /// The last position that a local store has recovered, if it had not been closed.
     recovered: Option<Position>,
-    gap: Gap,
+    /// See `Role::identity`.
+    identity: u64,
 }
 
 /// The writer of a store, which also holds its engine.
@@ -123,8 +124,8 @@ impl Store {
         #[cfg(feature = "simulation")]
         let lifecycle = role.replica().and_then(Lifecycle::in_cluster_test).unwrap_or(lifecycle);
 
-        let gap = writer.gap();
-        let recovered = has_crashed.then(|| gap.position(last));
+        let identity = role.identity(writer.engine());
+        let recovered = has_crashed.then(|| writer.positions().of(last));
 
         let monitor = Monitor::new(&writer, &disk, dir, options)?;
         let is_purger_resting = Arc::default();
@@ -160,7 +161,7 @@ impl Store {
             erasure_turn: Mutex::default(),
             feeds: Feeds::default(),
             recovered,
-            gap,
+            identity,
         })
     }
 
@@ -329,12 +330,13 @@ impl Store {
         self.clock.set_back().max(if lead.as_secs() > 0 { lead } else { Duration::ZERO })
     }
 
-    pub(crate) fn gap(&self) -> Gap {
-        #[cfg(feature = "replicated")]
-        if let Some(replica) = self.replica() {
-            return Gap::after_recovery(replica.recovery_number());
-        }
-        self.gap
+    /// This works on a closed store too.
+    pub(crate) fn positions(&self) -> Positions {
+        self.writer_unchecked().positions()
+    }
+
+    pub(crate) fn identity(&self) -> u64 {
+        self.identity
     }
 
     pub(crate) fn recovered(&self) -> Option<Position> {
@@ -413,14 +415,14 @@ impl Store {
         self.end_commit(timer, self.commit_uncounted(write))
     }
 
-    /// Counts the outcome of a commit, and turns its log index into the position that programs see.
+    /// Counts the outcome of a commit.
     #[inline]
     pub(crate) fn end_commit(&self, timer: Timer, outcome: Result<Position>) -> Result<Position> {
         self.monitor.end_commit(timer, &outcome);
         if self.is_purger_resting.load(Ordering::Relaxed) && outcome.is_ok() {
             self.wake_purger();
         }
-        outcome.map(|position| self.gap().shifted(position))
+        outcome
     }
 
     fn commit_uncounted(&self, write: Arc<Write>) -> Result<Position> {

@@ -116,7 +116,7 @@ impl TestDisk {
             return Err(crate::test_scope::replication_refused());
         }
 
-        strandline_engine::refuse_empty_path(path.as_ref())?;
+        strandline_engine::check_path(path.as_ref())?;
         let path = &resolve(path.as_ref());
         self.note_opening(path);
         options.check_directory(&*self.mount(), path)?;

@@ -77,8 +77,8 @@ use crate::commit::key_locks::{Claim, KeyLocks, TIME_LIMIT_MIN};
 use crate::commit::{Action, OnConflict, Reads, Write, command_of, lock};
 use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::{Layered, Overlay};
-use crate::state::gap::Gap;
 use crate::state::listeners::Listeners;
+use crate::state::positions::Positions;
 use crate::{Durability, Error, Options, Position, Result};
 
 /// The reason why a write cannot be appended now.
@@ -137,7 +137,8 @@ pub(crate) struct Writer {
     periodic_sync: Option<PeriodicSync>,
     role: Arc<dyn Role>,
     engine: engine::Engine,
-    gap: Gap,
+    /// The epochs of a store without replication, which do not change while it is open.
+    epochs: Arc<engine::Epochs>,
     /// Plain writes hold it shared. Transactions, commands and changes of keyspaces hold it
     /// exclusively, from their checks until they have their place in the log.
     order: RwLock<()>,
@@ -175,7 +176,7 @@ impl Writer {
         Ok(Self {
             runtime: options.runtime.clone(),
             periodic_sync: role.is_local().then(start_sync).transpose()?,
-            gap: if role.is_replicated() { Gap::default() } else { Gap::find(engine.log()) },
+            epochs: Arc::default(),
             role,
             space: Arc::new(IngestionSpace::new(engine.clone())),
             engine,
@@ -205,17 +206,37 @@ impl Writer {
         }
     }
 
-    pub(crate) fn gap(&self) -> Gap {
-        self.gap
+    pub(crate) fn positions(&self) -> Positions {
+        self.role.positions(&self.epochs)
     }
 
-    /// Makes the writer remember in the store's directory which keys were seen as expired.
-    pub(crate) fn in_dir(mut self, disk: &Arc<dyn Disk>, dir: &Path, options: &Options) -> Self {
+    /// Returns the position of an entry of a local store.
+    #[inline]
+    pub(crate) fn local_position(&self, index: Index) -> Position {
+        Position(self.epochs.position(index))
+    }
+
+    /// Keeps the epochs that only `earlier` knows, for the snapshots of a read-only store.
+    pub(crate) fn remember_epochs(&mut self, earlier: &Writer) {
+        let mut epochs = (*earlier.epochs).clone();
+        epochs.merge(&self.epochs);
+        self.epochs = epochs.into();
+    }
+
+    /// Ties the writer to the store's directory, which has its epochs, and remembers which keys
+    /// were seen as expired.
+    pub(crate) fn in_dir(
+        mut self,
+        disk: &Arc<dyn Disk>,
+        dir: &Path,
+        options: &Options,
+    ) -> Result<Self> {
+        self.epochs = self.role.open(&self, &**disk, dir)?.into();
         let own = (!self.role.is_replicated()).then_some(options.engine.group);
         let group = self.role.group().or(own);
         self.seen_expired = group.map(|group| SeenExpired::new(Arc::clone(disk), &group.dir(dir)));
         self.load_seen_expired();
-        self
+        Ok(self)
     }
 
     pub(crate) fn runtime(&self) -> &Runtime {
@@ -569,7 +590,8 @@ impl Writer {
                 if let Some(sequence) = wait_for {
                     self.wait_until_visible(sequence)?;
                 }
-                return Ok(self.gap.position(self.engine.applied()));
+                let applied = self.engine.applied();
+                return Ok(self.positions().of(applied));
             }
             Appended::Conflict { wait_for } => {
                 // Until the other write is visible, a new transaction would fail in the same way.
@@ -593,7 +615,7 @@ impl Writer {
         // If the engine has no jobs, the writing thread flushes and compacts. A failure of that does
         // not affect this write.
         while !self.engine.has_jobs() && matches!(self.engine.work(), Ok(Worked::Done)) {}
-        Ok(Position(index.0))
+        Ok(self.local_position(index))
     }
 
     /// Returns the sequence number up to which no write is pending.

@@ -4,11 +4,13 @@
 //! A default body is right for a store that has no other nodes, and whose engine has every write.
 
 use std::any::Any;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use strandline_disk::Disk;
 use strandline_disk::runtime::{Runtime, Wait};
-use strandline_engine::{Engine, Entry, EntryKind, GroupId, Index, KeyspaceId, View};
+use strandline_engine::{Engine, Entry, EntryKind, Epochs, GroupId, Index, KeyspaceId, View};
 
 use super::key_lock::Reach;
 use super::{Footprint, Obstacle, Order, Writer};
@@ -20,6 +22,7 @@ use crate::commit::{Reads, Write};
 use crate::keys::layout::{Deadline, Layout};
 use crate::keys::overlay::Layered;
 use crate::state::listeners::Listeners;
+use crate::state::positions::Positions;
 use crate::{Error, Leadership, Position, Result, Value};
 
 /// The term that a store without replication reports. The first leader in Raft has term 1.
@@ -27,6 +30,10 @@ pub(crate) const LOCAL_TERM: u64 = 0;
 
 /// The id that a store without replication has as a node.
 pub(crate) const LOCAL_NODE: u64 = 0;
+
+/// A position up to this many commits ahead of a store is taken for one that it has yet to reach,
+/// and any other for one of another history.
+const AHEAD_MAX: u64 = 1 << 12;
 
 /// The outcome of `Writer::append`, to be passed to `Writer::finish`.
 pub(crate) enum Appended {
@@ -80,6 +87,9 @@ pub(crate) struct Lapsed<'a> {
 }
 
 pub(crate) trait Role: Any + Send + Sync {
+    /// Ends the recovery of the store in `dir`, before any write. Returns the epochs in its files.
+    fn open(&self, writer: &Writer, disk: &dyn Disk, dir: &Path) -> Result<Epochs>;
+
     // Writing.
 
     fn check_writable(&self) -> Result<()> {
@@ -122,8 +132,6 @@ pub(crate) trait Role: Any + Send + Sync {
 
     /// Makes the store forget the time of the latest command.
     fn reset_time(&self, writer: &Writer) -> Result<()> {
-        // A command holds this lock from reading the time until it has raised the floor.
-        let _order = writer.exclusive();
         writer.machine().time_floor().clear();
         Ok(())
     }
@@ -298,6 +306,22 @@ pub(crate) trait Role: Any + Send + Sync {
     }
 
     // Change feeds.
+
+    /// Returns the positions of the store, for which [`open`](Self::open) has returned `epochs`.
+    fn positions(&self, epochs: &Arc<Epochs>) -> Positions {
+        Positions { epochs: Arc::clone(epochs), shift: 0 }
+    }
+
+    /// Returns the index of a position of this store's history, which may be after its `last`
+    /// entry.
+    fn index_of(&self, writer: &Writer, position: Position, last: Index) -> Result<Option<Index>> {
+        Ok(writer.positions().index(position).filter(|index| index.0 <= last.0 + AHEAD_MAX))
+    }
+
+    /// Returns a number that all nodes and readers of the store share, also after a restart.
+    fn identity(&self, engine: &Engine) -> u64 {
+        engine.log().id()
+    }
 
     /// Fails if the log may have entries that are not committed, and cannot tell them apart.
     fn check_feed(&self) -> Result<()> {

@@ -185,14 +185,13 @@ fn several_stores_are_not_restored_to_one_position() {
     let mut archivers = stores.each_ref().map(|db| db.archiver(&target).unwrap());
     for (db, archiver) in stores.iter().zip(&mut archivers) {
         archiver.backup(&Progress::default()).unwrap();
-        while db.position().0 < 30 {
-            db.put("key", "").unwrap();
-        }
+        db.put("key", "").unwrap();
         archiver.archive_log().unwrap();
     }
+    let point = Point::Index(stores[0].position().0);
     node.close().unwrap();
 
-    let refusal = replicated::restore(&target, cluster.dir(2), &Point::Index(30)).unwrap_err();
+    let refusal = replicated::restore(&target, cluster.dir(2), &point).unwrap_err();
     assert!(matches!(refusal, backup::Error::InvalidInput(_)), "{refusal}");
 }
 

@@ -29,7 +29,7 @@ fn a_reader_sees_whole_commits_while_the_writer_flushes_and_compacts() {
     let dir = tempfile::tempdir().unwrap();
     let db = Db::options().memtable_size(256 << 10).open(&dir).unwrap();
 
-    // Each commit sets all keys to its own position, so a snapshot with only some of a commit is
+    // Each commit sets all keys to its own number, so a snapshot with only some of a commit is
     // noticed.
     let write = |round: u64| {
         let mut batch = db.batch();
@@ -38,10 +38,10 @@ fn a_reader_sees_whole_commits_while_the_writer_flushes_and_compacts() {
             batch.put(&db, [key], &value).unwrap();
         }
         batch.set_durability(if round % 50 < 25 { Durability::Disk } else { Durability::Memory });
-        assert_eq!(batch.commit().unwrap(), Position(round));
+        assert_eq!(batch.commit().unwrap(), db.position_of(round));
     };
     let check = |snapshot: &Snapshot, reader: &Db| {
-        let value = snapshot.position().0.to_le_bytes().repeat(200);
+        let value = reader.index_of(snapshot.position()).unwrap().to_le_bytes().repeat(200);
         let equal = snapshot.iter(reader).filter(|pair| pair.as_ref().unwrap().1 == value);
         assert_eq!(equal.count(), usize::from(KEYS));
     };
@@ -59,7 +59,7 @@ fn a_reader_sees_whole_commits_while_the_writer_flushes_and_compacts() {
             }
         });
         while !writer.is_finished() {
-            let before = Position(acknowledged.load(Ordering::SeqCst));
+            let before = db.position_of(acknowledged.load(Ordering::SeqCst));
             match reader.catch_up() {
                 Err(Error::Unavailable(_)) => continue,
                 position => assert!(position.unwrap() >= before),
@@ -69,13 +69,13 @@ fn a_reader_sees_whole_commits_while_the_writer_flushes_and_compacts() {
     });
 
     // The writer has removed the tables of the first snapshot, and reused the names of new ones.
-    assert_eq!(reader.catch_up().unwrap(), Position(400));
+    assert_eq!(reader.catch_up().unwrap(), db.position_of(400));
     write(401);
     db.compact_range(..).unwrap();
     check(&first, &reader);
 
     let copy = tempfile::tempdir().unwrap();
-    assert_eq!(reader.checkpoint(&copy).unwrap(), Position(400));
+    assert_eq!(reader.checkpoint(&copy).unwrap(), db.position_of(400));
     let copy = Db::open(&copy).unwrap();
     check(&copy.snapshot(), &copy);
 }

@@ -24,12 +24,12 @@ fn retained_commits_survive_flushes_and_restarts_and_older_ones_are_trimmed() {
     };
 
     // The last 20 of the 60 commits must be retained.
-    assert!(oldest <= Position(40));
-    assert_eq!(drain(db.changes(oldest).unwrap()).len() as u64, 60 - oldest.0);
+    assert!(oldest <= db.position_of(40));
+    assert_eq!(drain(db.changes(oldest).unwrap()).len() as u64, 60 - db.index_of(oldest).unwrap());
     db.close().unwrap();
     let db = options.open(&dir).unwrap();
     db.compact_range(..).unwrap();
-    assert_eq!(drain(db.changes(Position(40)).unwrap()).len(), 20);
+    assert_eq!(drain(db.changes(db.position_of(40)).unwrap()).len(), 20);
 }
 
 #[test]
@@ -127,4 +127,45 @@ fn a_restored_store_is_backed_up_and_restored_to_one_of_its_positions() {
         assert_eq!(db.position(), position);
     }
     assert_eq!(crate::keys(db.iter()), "second third");
+}
+
+#[test]
+fn changes_in_refuses_a_handle_after_the_commit_that_has_made_it_stale() {
+    let db = Db::temporary().unwrap();
+    let [swapped, dropped, _] = ["a", "b", "c"].map(|name| db.keyspace(name).unwrap());
+    let mut feed = db.changes(db.position()).unwrap();
+    swapped.put("key", "").unwrap();
+    dropped.put("key", "").unwrap();
+    db.swap_keyspaces("a", "c").unwrap();
+    db.drop_keyspace(&dropped).unwrap();
+    db.put("key", "").unwrap();
+    let commits = [(); 5].map(|()| feed.try_next().unwrap().unwrap());
+
+    let counts =
+        |keyspace| commits.each_ref().map(|commit| Some(commit.changes_in(keyspace).ok()?.len()));
+    assert_eq!(counts(&swapped), [Some(1), Some(0), Some(0), None, None]);
+    assert_eq!(counts(&dropped), [Some(0), Some(1), Some(0), Some(0), None]);
+
+    let foreign = Db::temporary().unwrap().keyspace("a").unwrap();
+    assert!(matches!(commits[0].changes_in(&foreign), Err(Error::InvalidArgument(_))));
+}
+
+#[test]
+fn feeds_that_are_behind_share_a_part_of_the_memory_budget() {
+    let dir = tempfile::tempdir().unwrap();
+    let budget = strandline::MemoryBudget::new(8 << 20);
+    let db = Db::options().memory_budget(budget.clone()).retain_commits(99).open(&dir).unwrap();
+    for key in 0..40_u8 {
+        db.put([key], [key; 10_000]).unwrap();
+    }
+
+    let before = budget.usage().reserved;
+    let mut feeds = Vec::new();
+    for _ in 0..20 {
+        feeds.push(db.changes(Position::START).unwrap());
+        feeds.last_mut().unwrap().try_next().unwrap().unwrap();
+    }
+    assert!((1..=budget.buffer_share()).contains(&(budget.usage().reserved - before)));
+    assert!(feeds.into_iter().all(|feed| drain(feed).len() == 39));
+    assert_eq!(budget.usage().reserved, before);
 }

@@ -211,3 +211,53 @@ fn the_statistics_warn_about_a_store_or_a_wal_in_memory() {
     std::os::unix::fs::symlink(memory.path().join("log"), log).unwrap();
     assert!(warning(&Db::open(&dir).unwrap()).contains("is in memory"));
 }
+
+#[test]
+#[ignore = "slow"]
+fn no_subset_of_the_files_of_a_store_opens_as_an_empty_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = dir.path().join("store");
+    let db = create_store(&store);
+    db.compact_range(..).unwrap();
+    db.close().unwrap();
+
+    // A first opening creates these before the WAL, so they show nothing.
+    let mut files = crate::contents(&store);
+    files.retain(|path, _| !path.ends_with("LOCK") && !path.ends_with("RESERVE"));
+    let is_spare = |bytes: &[u8]| !bytes.windows(5).any(|word| word == b"value");
+    files.retain(|path, bytes| path.extension() != Some("segment".as_ref()) || !is_spare(bytes));
+
+    for subset in 1..1 << files.len() {
+        let copy = dir.path().join(subset.to_string());
+        for (_, (path, bytes)) in files.iter().enumerate().filter(|(at, _)| subset >> at & 1 == 1) {
+            let path = copy.join(path.strip_prefix(&store).unwrap());
+            fs::create_dir_all(path.parent().unwrap())
+                .and_then(|()| fs::write(path, bytes))
+                .unwrap();
+        }
+        let found = Db::open(&copy).and_then(|db| db.contains_key("key"));
+        assert!(found.unwrap_or(true), "{:?}", tree(&copy));
+        fs::remove_dir_all(copy).unwrap();
+    }
+}
+
+#[test]
+fn a_url_or_a_tilde_is_refused_as_a_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = dir.path().join("store");
+    let db = create_store(&store);
+    let target = Target::open(dir.path().join("backups").to_str().unwrap()).unwrap();
+    db.archiver(&target).unwrap().backup(&Progress::default()).unwrap();
+
+    for path in ["s3://bucket/monday", "file:/data", "ann@nas:data", "~/data", "~"] {
+        let mut outcomes = Vec::from(every_way_to_open().map(|way| way.open(path).map(drop)));
+        outcomes.extend([
+            db.checkpoint(path).map(drop),
+            strandline::salvage(&store, path).map(drop),
+            backup::restore(&target, path, &Point::Latest).map(drop).map_err(Error::from),
+        ]);
+        for outcome in outcomes {
+            assert!(matches!(outcome, Err(Error::InvalidArgument(_))), "{path}: {outcome:?}");
+        }
+    }
+}

@@ -460,3 +460,32 @@ fn tombstones_from_windows_are_erased_but_no_files_of_others() {
     db.erase_deleted().unwrap();
     assert!(!tombstone.exists() && own.exists());
 }
+
+#[test]
+fn a_deleted_key_leaves_the_disk() {
+    let ways: [fn(&Keyspace) -> Result<()>; 4] = [
+        |keys| keys.delete(secret()),
+        |keys| keys.delete_prefix(secret()),
+        |keys| keys.put_with_ttl(secret(), "", Duration::ZERO),
+        |keys| keys.delete(secret()).and_then(|()| keys.put([0], "")),
+    ];
+    for (way, is_compacted) in ways.into_iter().flat_map(|way| [(way, false), (way, true)]) {
+        let (dir, db) = open();
+        let keys: Keyspace = db.expiring_keyspace("keys").unwrap();
+        keys.put("neighbour", "").unwrap();
+        keys.put_with_ttl(secret(), "", Duration::from_secs(86_400)).unwrap();
+        if is_compacted {
+            keys.compact_range(..).unwrap();
+        }
+        way(&keys).unwrap();
+        assert_erases(&db, dir.path());
+    }
+}
+
+#[test]
+fn a_retained_commit_with_a_deleted_key_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let db = Db::options().retain_commits(10).open(&dir).unwrap();
+    db.delete(secret()).unwrap();
+    assert!(matches!(holder(&db), Holder::ChangeFeed { .. }));
+}

@@ -1,5 +1,7 @@
-//! A consumer of the change feed resumes at a saved position, after its cluster has changed.
+//! A consumer of the change feed resumes at a saved position, after its store or cluster has
+//! changed.
 
+use std::path::Path;
 use std::time::Duration;
 
 use strandline::backup::{Point, Progress, Target};
@@ -8,7 +10,7 @@ use strandline::{Db, Error, Position};
 
 use crate::changes::drain;
 use crate::cluster::{Cluster, store, unused_address};
-use crate::{keys, wait_for};
+use crate::{copy_dir, keys, wait_for};
 
 /// Regression: the node had only the log after its snapshot, so the consumer had to start again.
 #[test]
@@ -122,4 +124,107 @@ fn a_forced_recovery_uses_no_position_again() {
     replicated::restore(&target, cluster.dir(5), &Point::Index(positions[1].0)).unwrap();
     let restored = Node::open(cluster.dir(5), Cluster::new(1).options(1)).unwrap();
     assert_eq!(keys(store(&restored, "default").iter()), "a b kept");
+}
+
+/// Makes `count` commits, and returns their positions.
+fn commit(db: &Db, count: usize) -> Vec<Position> {
+    let put = |_| db.transact_with_position(|tx| tx.put(db, "key", "")).unwrap().1;
+    (0..count).map(put).collect()
+}
+
+fn positions_after(db: &Db, saved: Position) -> Vec<Position> {
+    let mut feed = db.changes(saved).unwrap();
+    std::iter::from_fn(|| feed.try_next().unwrap()).map(|commit| commit.position).collect()
+}
+
+#[track_caller]
+fn assert_refused(db: &Db, lost: &[Position]) {
+    for position in lost {
+        assert!(matches!(db.changes(*position), Err(Error::ChangesTrimmed { .. })), "{position}");
+    }
+}
+
+/// `open` opens the store in `dir`, or creates it.
+fn check_other_histories(dir: &Path, open: impl Fn() -> Db) {
+    let write = |count| {
+        let db = open();
+        let positions = commit(&db, count);
+        db.close().unwrap();
+        positions
+    };
+    let copy = dir.with_extension("copy");
+    let shared = [write(2), write(1)].concat();
+    copy_dir(dir, &copy);
+
+    // The second round keeps the inodes of the files, as the rollback of a file system does.
+    for keeps_files in [false, true] {
+        let lost = write(5);
+        for path in crate::contents(dir).keys() {
+            if !keeps_files || !copy.join(path.strip_prefix(dir).unwrap()).exists() {
+                std::fs::remove_file(path).unwrap();
+            }
+        }
+        copy_dir(&copy, dir);
+
+        let db = open();
+        assert_refused(&db, &lost);
+        let new = commit(&db, 12);
+        assert_refused(&db, &lost);
+        assert_eq!(positions_after(&db, Position::START), [&shared[..], &new].concat());
+        assert_eq!(positions_after(&db, shared[2]), new);
+        db.close().unwrap();
+    }
+
+    std::fs::remove_dir_all(dir).unwrap();
+    let db = open();
+    let new = commit(&db, 12);
+    assert_refused(&db, &shared);
+    assert_eq!(positions_after(&db, Position::START), new);
+    assert!(new[11].0 < 1 << 53);
+}
+
+#[test]
+fn a_store_that_is_put_back_or_created_again_has_positions_of_its_own() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("store");
+    check_other_histories(&path, || Db::open(&path).unwrap());
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_cluster_that_is_put_back_or_created_again_has_positions_of_its_own() {
+    let cluster = Cluster::new(1);
+    check_other_histories(&cluster.dir(1), || cluster.open(1));
+}
+
+#[test]
+fn positions_survive_a_move_and_reach_a_reader_and_a_restore() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    let target = Target::open(path("backups").to_str().unwrap()).unwrap();
+    let first = Db::open(path("store")).unwrap();
+    let mut all = commit(&first, 1);
+    first.archiver(&target).unwrap().backup(&Progress::default()).unwrap();
+    first.close().unwrap();
+
+    let reader = Db::options().read_only(true).open(path("store")).unwrap();
+    for _ in 0..2 {
+        let db = Db::open(path("store")).unwrap();
+        let mut archiver = db.archiver(&target).unwrap();
+        archiver.resume().unwrap();
+        all.extend(commit(&db, 2));
+        archiver.archive_log().unwrap();
+        assert!(matches!(reader.changes(db.position()), Err(Error::InvalidArgument(_))));
+        assert_eq!(reader.catch_up().unwrap(), db.position());
+    }
+    assert_eq!(positions_after(&reader, Position::START), all);
+
+    copy_dir(&path("store"), &path("moved"));
+    assert_eq!(positions_after(&Db::open(path("moved")).unwrap(), all[0]), all[1..]);
+    for (index, position) in (1..).zip(all) {
+        let dir = path(&position.to_string());
+        let restored = strandline::backup::restore(&target, &dir, &Point::Index(position.0));
+        assert_eq!(restored.unwrap().index.0, index);
+        assert_eq!(Db::open(dir).unwrap().position(), position);
+    }
 }

@@ -137,7 +137,7 @@ fn a_directory_that_was_rolled_back_is_fenced() {
     }
 
     // The peers can expose the rollback only once they have saved how far node 3's log has reached.
-    let reached = third.position().0;
+    let reached = third.index_of(third.position()).unwrap();
     wait_for(|| [1, 2].iter().all(|id| has_seen(&cluster.dir(*id), 3, reached)).then_some(()));
     third.close().unwrap();
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();

@@ -200,7 +200,7 @@ fn a_backup_has_an_ingestion_or_reports_the_gap() {
     archiver.resume().unwrap();
     let position = ingestion.commit().unwrap();
     assert!(matches!(archiver.archive_log(), Err(backup::Error::Gap(_))));
-    assert_eq!(gap(&archiver), Some(engine::Index(position.0 - 1)));
+    assert_eq!(gap(&archiver), Some(engine::Index(db.index_of(position).unwrap() - 1)));
 
     archiver.backup(&Progress::default()).unwrap();
     assert_eq!(gap(&archiver), None);

@@ -87,7 +87,10 @@ fn a_checkpoint_taken_during_writes_is_an_independent_store() {
             let copy = Db::open(backup).unwrap();
 
             // Each commit adds one key, so a consistent copy has as many keys as its position says.
-            assert_eq!((copy.position(), copy.iter().count() as u64), (position, position.0));
+            assert_eq!(
+                (copy.position(), copy.iter().count() as u64),
+                (position, db.index_of(position).unwrap())
+            );
             assert_eq!(copy.get("first").unwrap().unwrap(), [1; 5000]);
             assert!(matches!(copy.changes(Default::default()), Err(Error::ChangesTrimmed { .. })));
             copy.delete_range(..).unwrap();

@@ -422,7 +422,7 @@ fn a_waiting_feed_learns_that_a_snapshot_has_skipped_its_commits() {
         }
         let is_trimmed = |db: &Db| {
             db.compact_range(..).unwrap();
-            let feed = db.changes(Position(third.position().0 + 10));
+            let feed = db.changes(db.position_of(third.index_of(third.position()).unwrap() + 10));
             matches!(feed, Err(Error::ChangesTrimmed { .. }))
         };
         (nodes.each_ref().map(is_trimmed) == [true; 2]).then_some(())

@@ -56,7 +56,7 @@ mod write;
 pub use driver::DurableHook;
 pub use driver::scrub_state::Corruption;
 pub use format::segment::{SegmentHeader, SegmentId};
-pub use format::watermark::WATERMARK_FILE;
+pub use format::watermark::{WATERMARK_FILE, has_had_records};
 pub use format::{frame, parts, record};
 pub use options::Options;
 pub use read::follower::Follower;

@@ -95,9 +95,11 @@ impl RealDisk {
     /// # Errors
     ///
     /// Returns [`Error::InvalidOption`](crate::Error::InvalidOption) if the requested sync method
-    /// does not work in `dir`. Returns [`Error::Io`](crate::Error::Io) if the directory cannot be
+    /// does not work in `dir`, or that is no [local path](crate::check_local_path).
+    /// Returns [`Error::Io`](crate::Error::Io) if the directory cannot be
     /// created or written to.
     pub fn open(dir: &Path, wanted: Option<SyncMethod>) -> Result<RealDisk> {
+        crate::check_local_path(dir)?;
         let directories = Arc::new(Directories::default());
         let (sync_method, alignment, why) = match wanted {
             Some(SyncMethod::PortableFsync) => {

@@ -54,10 +54,9 @@ impl Backup {
         Index(self.0.index)
     }
 
-    /// Returns the [position](crate::Source::position) of the state at `index`.
-    #[doc(hidden)]
-    pub fn position_at(&self, index: Index) -> u64 {
-        self.0.position.filter(|_| index == self.index()).unwrap_or(index.0)
+    /// The position of the last commit that the backup includes.
+    pub fn position(&self) -> u64 {
+        self.0.position.unwrap_or(self.0.index)
     }
 
     /// The digest against which a restore checks the data at [`index`](Backup::index). It also

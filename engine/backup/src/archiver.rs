@@ -35,7 +35,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use strandline_disk::runtime;
-use strandline_engine::{Checkpoint, Engine, Entry, Index, LogHold};
+use strandline_engine::{Checkpoint, Engine, Entry, Epochs, Index, LogHold};
 use strandline_wal::Lsn;
 
 use crate::clock::SKEW_MAX_MS;
@@ -130,10 +130,10 @@ pub trait Source: Send {
         0
     }
 
-    /// Returns the number by which users know the state at `index`. It differs from the index in a
-    /// restored store that has had no commit.
-    fn position(&self, index: Index) -> u64 {
-        index.0
+    /// Returns the positions by which users know the applied entries. By default they are the
+    /// indexes.
+    fn epochs(&self) -> Epochs {
+        Epochs::default()
     }
 
     /// Returns the election of a replica's flushed entry, if it is known.
@@ -278,6 +278,8 @@ pub struct Archiver {
     /// The details that this archiver has last saved with the log. Setting this to `Null` makes it
     /// save them again.
     details: serde_json::Value,
+    /// The epochs that it has last saved, and their timeline.
+    epochs: Option<(String, Epochs)>,
     /// Keeps the WAL from being trimmed past the last archived entry.
     hold: LogHold,
     monitor: GapMonitor,
@@ -314,6 +316,7 @@ impl Archiver {
             archive,
             timeline: None,
             details: serde_json::Value::Null,
+            epochs: None,
             hold,
             monitor: GapMonitor {
                 restorable: Arc::new(AtomicU64::new(NO_BACKUP_YET)),
@@ -627,7 +630,7 @@ impl Archiver {
         let timeline = self.timeline.as_ref().ok_or(Error::Gap(Index(index)))?.id.clone();
         let program = self.source.program().to_owned();
         let position =
-            Some(self.source.position(Index(index))).filter(|position| *position != index);
+            Some(self.source.epochs().position(Index(index))).filter(|position| *position != index);
         let Inherited { base, checks, digest } = contents;
         let manifest = Manifest {
             program,
@@ -943,6 +946,7 @@ impl Archiver {
         if let Some(owner) = &owner {
             owner.note_entries(&id, applied)?;
         }
+        self.archive_epochs(&id)?;
         // Another node may have taken a backup, or seen the clock go back.
         tip.backup = tip.backup.max(stored.and_then(|stored| stored.backup));
         if let Some(stored) = stored.filter(|stored| stored.era > tip.era) {
@@ -985,6 +989,16 @@ impl Archiver {
         self.set_written(stored.filter(|_| is_current));
         if is_current {
             (self.on_archived)();
+        }
+        Ok(())
+    }
+
+    /// Saves the positions of the applied entries, before any of those is archived.
+    fn archive_epochs(&mut self, timeline: &str) -> Result<()> {
+        let current = (timeline.to_owned(), self.source.epochs());
+        if !current.1.is_empty() && self.epochs.as_ref() != Some(&current) {
+            self.archive.add_epochs(timeline, &current.1)?;
+            self.epochs = Some(current);
         }
         Ok(())
     }

@@ -5,6 +5,7 @@
 //! chunks/<hash>                         up to 8 MiB of a table, a value file or a list of keys
 //! log/<timeline>-<first>-<last>-<len>   a segment of consecutive log entries
 //! heads/<timeline>.json                 the tip of a timeline
+//! epochs/<timeline>.json                the positions of a timeline's entries
 //! details/<time>.json                   the details of the source, when they have changed
 //! orphans/list.json                     the objects that pruning has found without a manifest
 //! leases/<holder>-<expiry>-<id>         an operation in progress; empty
@@ -26,6 +27,7 @@ pub(crate) const CHUNKS: &str = "chunks";
 pub(crate) const LOG: &str = "log";
 /// The directory of the timelines' tips. Its name is part of the format.
 pub(crate) const TIPS: &str = "heads";
+pub(crate) const EPOCHS: &str = "epochs";
 pub(crate) const DETAILS: &str = "details";
 pub(crate) const ORPHANS: &str = "orphans";
 pub(crate) const LEASES: &str = "leases";
@@ -135,7 +137,7 @@ pub(crate) struct Manifest {
     pub(crate) time_ms: u64,
     /// The last entry that the backup includes.
     pub(crate) index: u64,
-    /// The [position](crate::Source::position) of the state at `index`, if it is another number.
+    /// The [position](crate::Source::epochs) of the state at `index`, if it is another number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) position: Option<u64>,
     /// The [digest](crate::digest) of the data at `index`.

@@ -27,6 +27,7 @@ mod archiver;
 mod clock;
 mod details;
 mod digest;
+mod epochs;
 mod error;
 mod format;
 mod lease;

@@ -17,12 +17,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::format::{BACKUPS, CHUNKS, DETAILS, LEASES, LOG, ORPHANS, SegmentName, TIPS};
+use crate::format::{BACKUPS, CHUNKS, DETAILS, EPOCHS, LEASES, LOG, ORPHANS, SegmentName, TIPS};
 use crate::lease::{self, Holder, Lease};
 use crate::{Archive, Backup, Catalog, Error, Progress, Result, Retention};
 
 /// The directories of an archive. The manifests come first.
-const DIRS: [&str; 7] = [BACKUPS, CHUNKS, LOG, TIPS, DETAILS, ORPHANS, LEASES];
+const DIRS: [&str; 8] = [BACKUPS, CHUNKS, LOG, TIPS, EPOCHS, DETAILS, ORPHANS, LEASES];
 
 /// The result of pruning an archive.
 #[derive(Clone, Debug, Default)]
@@ -212,7 +212,7 @@ impl Archive {
                             .get(&*segment.timeline)
                             .is_none_or(|base| segment.last <= *base)
                     }),
-                    TIPS => !oldest_bases.contains_key(stem),
+                    TIPS | EPOCHS => !oldest_bases.contains_key(stem),
                     DETAILS => stem.parse().is_ok_and(|time_ms: u64| time_ms < oldest_ms),
                     _ => lease::has_expired(&name),
                 };
@@ -232,7 +232,7 @@ fn split_off_orphans(unused: Vec<String>, expired: &[&Backup]) -> (Vec<String>, 
 
     unused.into_iter().partition(|key| match key.split_once('/') {
         Some((CHUNKS, name)) => chunks.contains(name) || name.ends_with(".tmp"),
-        Some((LOG | TIPS, name)) => name.split(['-', '.']).next().is_some_and(is_expired),
+        Some((LOG | TIPS | EPOCHS, name)) => name.split(['-', '.']).next().is_some_and(is_expired),
         Some((DETAILS, _)) => !expired.is_empty(),
         _ => true,
     })

@@ -105,6 +105,8 @@ pub struct Restored {
     pub backup: Backup,
     /// The last entry that was applied.
     pub index: Index,
+    /// The position of that entry.
+    pub position: u64,
     /// The time of the restored state, in milliseconds since the Unix epoch, as far as it is known.
     pub time_ms: u64,
     /// The [digest of the backup](Backup::digest), which the restore has checked. If later entries
@@ -196,10 +198,14 @@ impl Restore {
                     let (backup, index) = archive.locate(&catalog, *time_ms, progress)?;
                     (backup, Point::Index(index))
                 }
-                _ => {
-                    let point = index_of_position(&catalog, point);
-                    (choose(archive, catalog, &point)?, point)
+                Point::Index(position)
+                    if let Some((index, backups)) =
+                        archive.find_position(&catalog, *position)? =>
+                {
+                    let point = Point::Index(index.0);
+                    (choose(archive, Catalog { backups, ..catalog }, &point)?, point)
                 }
+                _ => (choose(archive, catalog, point)?, point.clone()),
             };
 
             let disk = self.disk.clone();
@@ -231,7 +237,9 @@ impl Restore {
             // The replayed entries are durable only in the log, so the flush must precede its
             // reset.
             db.flush()?;
-            let restored = Restored { group, backup: backup.clone(), index, time_ms, digest };
+            let position = archive.position_at(&backup, index)?;
+            let backup = backup.clone();
+            let restored = Restored { group, backup, index, position, time_ms, digest };
             close(&db, &restored)?;
             Ok(restored)
         };
@@ -350,15 +358,6 @@ fn discard_fragments(db: &Engine) -> Result<()> {
         db.wait(db.append(&[&discard_entry()[..]], Durability::Disk)?)?;
     }
     Ok(())
-}
-
-/// Translates the position that a restored store reports until its first commit. That number is far
-/// below all of the store's indexes.
-fn index_of_position(catalog: &Catalog, point: &Point) -> Point {
-    let has_position =
-        |backup: &&Backup| backup.0.position.map(Point::Index).as_ref() == Some(point);
-    let backup = catalog.backups.iter().find(has_position);
-    backup.map_or_else(|| point.clone(), |backup| Point::Index(backup.0.index))
 }
 
 /// Chooses the backup from which `point` is reached.

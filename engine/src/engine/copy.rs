@@ -13,17 +13,11 @@ use strandline_disk::{
 };
 use strandline_wal::{Lsn, Options as WalOptions, SegmentId, WATERMARK_FILE, Wal};
 
+use super::positions_file::{self, POSITIONS_FILE};
 use crate::manifest::read_file;
-use crate::{Engine, Error, GroupId, Index, RESTORING_FILE, Result, group_dir, log_dir, state_dir};
-
-/// How a copy that starts a history of its own differs from its original.
-#[derive(Debug)]
-pub struct NewHistory {
-    /// The number of indexes that the copy skips after the last entry of the original.
-    pub skipped: u64,
-    /// The first entry of its WAL.
-    pub first_entry: Vec<u8>,
-}
+use crate::{
+    Engine, Epochs, Error, GroupId, Index, RESTORING_FILE, Result, group_dir, log_dir, state_dir,
+};
 
 /// Lets `fill` write a store into the empty directory `dir`, which is
 /// [refused](Engine::refuse_incomplete_restore) until `fill` has succeeded. `fill` must make its
@@ -84,8 +78,8 @@ impl Engine {
         self.checkpoint_with(disk, dir, wal_options, may_link, |_| None)
     }
 
-    /// Like [`checkpoint_to`](Engine::checkpoint_to). `history` is called with the index that is
-    /// returned. If it gives the copy a new history, the copy has no state of a state machine.
+    /// Like [`checkpoint_to`](Engine::checkpoint_to). If `position_of` gives the index of the copy
+    /// a position, the copy keeps that, and has no state of a state machine.
     ///
     /// # Errors
     ///
@@ -96,7 +90,7 @@ impl Engine {
         dir: &Path,
         wal_options: WalOptions,
         may_link: bool,
-        history: impl FnOnce(Index) -> Option<NewHistory>,
+        position_of: impl FnOnce(Index) -> Option<u64>,
     ) -> Result<Index> {
         let disk = &*disk;
         check_empty(disk, dir)?;
@@ -112,9 +106,9 @@ impl Engine {
         let mut checkpoint = self.checkpoint();
         let index = checkpoint.index();
         assert!(index >= applied, "the copy has every write from before the call");
-        let history = history(index);
-        if let Some(history) = &history {
-            checkpoint = checkpoint.skipping(history.skipped);
+        let epochs = position_of(index).map(|position| Epochs::of_copy(index, position));
+        if epochs.is_some() {
+            checkpoint = checkpoint.without_machine_state();
         }
 
         // Nothing opens a marked directory, so no name in it needs to be durable before another.
@@ -125,8 +119,12 @@ impl Engine {
         }
         let mut unsynced = SyncBatch::default();
         checkpoint.write_state(disk, &state, may_link, &mut unsynced)?;
-        let first_entry = history.map(|history| history.first_entry);
-        create_log(disk, &log, wal_options, checkpoint.index(), first_entry, &mut unsynced)?;
+        if let Some(epochs) = epochs {
+            let file = disk.open(&dir.join(POSITIONS_FILE), OpenMode::Create)?;
+            file.write_at(&positions_file::encode(&epochs, wal_options.new_log_id), 0)?;
+            unsynced.add_file(file);
+        }
+        create_log(disk, &log, wal_options, index, &mut unsynced)?;
 
         unsynced.add_dir(dir);
         for inner in inner_dirs {
@@ -145,7 +143,6 @@ fn create_log(
     dir: &Path,
     options: WalOptions,
     flushed: Index,
-    first_entry: Option<Vec<u8>>,
     unsynced: &mut SyncBatch,
 ) -> Result<()> {
     // A WAL makes each of its steps durable before the next, which takes about 15 syncs here. So it
@@ -155,9 +152,6 @@ fn create_log(
     let options = WalOptions { background: false, defer_preallocation: true, ..options };
     let (wal, _) = Wal::open(memory.mount(), draft, options)?;
     wal.reset(Lsn(flushed.0 + 1))?;
-    if let Some(entry) = first_entry {
-        wal.append(&entry)?;
-    }
     wal.close()?;
 
     for name in memory.list(draft)? {

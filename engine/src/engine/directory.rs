@@ -16,31 +16,37 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use strandline_disk::{Disk, Error as DiskError, OpenMode};
+use strandline_disk::{Disk, Error as DiskError, OpenMode, check_local_path, is_system_file};
+use strandline_wal::{WATERMARK_FILE, has_had_records};
 
 use crate::manifest::CURRENT;
-use crate::{Error, GroupId, Result, group_dir, state_dir};
+use crate::{Error, GroupId, POSITIONS_FILE, RESTORING_FILE, Result};
 
 // The crates that write these files depend on this one, so their names are repeated here.
 const MAP_FILE: &str = "cluster-map";
 const HARD_STATE_FILE: &str = "hard-state";
 const RESTORED_FILE: &str = "RESTORED";
 const BACKUP_NAME_FILE: &str = "BACKUP-NAME";
-const REPLICATION_STATE_FILE: &str = "replication-state";
 const JOURNAL_PREFIX: &str = "unsynced-";
+/// A node writes these only once it has a map.
+const FILES_OF_MEMBER: [&str; 5] =
+    ["cluster-map.watermark", "peer-positions", "starts", "FENCED", "BACKUP-HISTORY"];
+/// With one of these, a node knows that it has no cluster, as after the server's `CLUSTER RESET`.
+const FILES_OF_APPLICANT: [&str; 2] = ["directory-id", "membership.json"];
 
-/// Refuses an empty path, which the operating system would take for the working directory.
+/// Refuses a path that the operating system would take for something in the working directory,
+/// although its user has not meant that.
 ///
 /// # Errors
 ///
-/// [`Error::InvalidOption`] if `dir` is empty.
-pub fn refuse_empty_path(dir: &Path) -> Result<()> {
+/// [`Error::InvalidOption`] if `dir` is empty, or is no [local path](check_local_path).
+pub fn check_path(dir: &Path) -> Result<()> {
     if dir.as_os_str().is_empty() {
         let reason = "the path of the directory is empty; check the setting that it comes from, \
                       or write \".\" for the current directory";
         return Err(Error::InvalidOption { reason: reason.into() });
     }
-    Ok(())
+    Ok(check_local_path(dir)?)
 }
 
 /// Checks that `dir` has a store, or that a local store may be created there. The directory of a
@@ -76,13 +82,13 @@ pub fn check_node_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
 }
 
 fn check(disk: &dyn Disk, dir: &Path, has_store: impl Fn() -> Result<bool>) -> Result<()> {
-    refuse_empty_path(dir)?;
+    check_path(dir)?;
     if has_store()? {
         return Ok(());
     }
 
     let names = list(disk, dir)?;
-    let reason = if names.iter().any(|name| name == crate::RESTORING_FILE) {
+    let reason = if names.iter().any(|name| name == RESTORING_FILE) {
         return Err(Error::IncompleteRestore { dir: dir.into() });
     } else if let Some(remnant) = find_remnant(disk, dir, &names)? {
         // Another process may have created the store since the first look.
@@ -125,9 +131,15 @@ fn has_files(disk: &dyn Disk, dir: &Path, group: GroupId) -> Result<bool> {
 /// Returns whether `group` is known to have had a WAL.
 pub(crate) fn has_had_log(disk: &dyn Disk, dir: &Path, group: GroupId) -> Result<bool> {
     // If only a spare segment has survived, the WAL itself would take it for a failed creation.
+    // An interrupted restore can leave the positions of a store that it has removed.
     let state = group.state_dir(dir);
+    let log = group.log_dir(dir);
+    let has_positions = || -> Result<bool> {
+        Ok(has(disk, dir, POSITIONS_FILE)? && !has(disk, dir, RESTORING_FILE)?)
+    };
     Ok(disk.exists(&state.join(CURRENT))?
-        || disk.exists(&state)? && has_segments(disk, &group.log_dir(dir))?)
+        || has_segments(disk, &log)?
+            && (disk.exists(&state)? || has_positions()? || has_had_records(disk, &log)?))
 }
 
 /// Returns whether `dir` has segments of a WAL.
@@ -138,20 +150,37 @@ fn has_segments(disk: &dyn Disk, dir: &Path) -> Result<bool> {
 
 /// Returns something in `dir` that exists only where a store has been opened.
 fn find_remnant(disk: &dyn Disk, dir: &Path, names: &[String]) -> Result<Option<PathBuf>> {
+    let is_applicant = names.iter().any(|name| FILES_OF_APPLICANT.contains(&name.as_str()));
     let is_remnant = |name: &&String| {
-        [BACKUP_NAME_FILE, RESTORED_FILE].contains(&name.as_str())
-            || name.strip_prefix(JOURNAL_PREFIX).is_some_and(starts_with_digit)
+        [BACKUP_NAME_FILE, RESTORED_FILE, POSITIONS_FILE].contains(&name.as_str())
+            || FILES_OF_MEMBER.contains(&name.as_str()) && !is_applicant
+            || name.strip_prefix(JOURNAL_PREFIX).is_some_and(is_of_journal)
     };
     if let Some(name) = names.iter().find(is_remnant) {
         return Ok(Some(dir.join(name)));
     }
 
-    // `log` is no remnant: it comes first, and may have been prepared as a link or a mount point.
-    let others = groups(disk, dir)?.into_iter().filter(|group| *group != GroupId::FIRST);
-    let of_first = [state_dir(dir), group_dir(dir).join(REPLICATION_STATE_FILE)];
-    for path in of_first.into_iter().chain(others.map(|group| group.state_dir(dir))) {
-        if unless_missing(disk.exists(&path))? {
-            return Ok(Some(path));
+    // Everything of a group is a remnant, except what precedes its first segment. `log` itself may
+    // have been prepared as a link or a mount point.
+    let comes_first = |name: &str| {
+        ["log", "LOCK", "lost+found"].contains(&name)
+            || name.starts_with(WATERMARK_FILE)
+            || name.starts_with("strandline-remov")
+            || name.ends_with(".unfinished")
+            || name.ends_with(".segment")
+            || name.contains(".aside")
+            || name.starts_with('.')
+            || is_system_file(name)
+    };
+    for group in groups(disk, dir)? {
+        let log = group.log_dir(dir);
+        if unless_missing(has_had_records(disk, &log))? {
+            return Ok(Some(log.join(WATERMARK_FILE)));
+        }
+        for inner in [group.dir(dir), log] {
+            if let Some(name) = list(disk, &inner)?.iter().find(|name| !comes_first(name)) {
+                return Ok(Some(inner.join(name)));
+            }
         }
     }
     Ok(None)
@@ -241,8 +270,9 @@ fn unless_missing<T: Default>(found: strandline_disk::Result<T>) -> Result<T> {
     }
 }
 
-fn starts_with_digit(text: &str) -> bool {
-    text.starts_with(|first: char| first.is_ascii_digit())
+/// The name of a journal continues with its version, or in the first version with a number.
+fn is_of_journal(rest: &str) -> bool {
+    rest.strip_prefix('v').unwrap_or(rest).starts_with(|first: char| first.is_ascii_digit())
 }
 
 fn is_number(text: &str) -> bool {

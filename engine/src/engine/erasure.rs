@@ -1,14 +1,16 @@
-//! Removes deleted and overwritten values from the files of a store.
+//! Removes deleted keys and overwritten values from the files of a store.
 //!
 //! An [`Erasure`] has the steps for the tables and the WAL. None of them waits for a reader, so the
 //! caller decides how long to try. The library's `erase_deleted` puts them in order.
 //!
-//! The tables are cleaned in three steps:
+//! The tables are cleaned in four steps:
 //!
 //! 1. All flushed data is merged into the last level, which has one version of each key.
-//! 2. Two kinds of file then still have bytes that no reader can reach: a trimmed table, which a
-//!    compaction has merged only in part, and a value file with garbage. They are rewritten.
-//! 3. The replaced files are removed once no reader uses them.
+//! 2. Some files then still have bytes that no reader can reach: a trimmed table, which a
+//!    compaction has merged only in part, a table that was moved there with its tombstones, and a
+//!    value file with garbage. They are rewritten.
+//! 3. The manifest is replaced, because its edits have the bounds of old tables and deleted ranges.
+//! 4. The replaced files are removed once no reader uses them.
 //!
 //! Each step consists of ordinary compactions, so a crash leaves a valid store.
 
@@ -119,13 +121,14 @@ impl<'a> Erasure<'a> {
         }
 
         let last_level = version.levels[LEVELS - 1].iter().map(|table| table.meta());
-        let trimmed: Vec<_> = last_level.filter(|table| table.trimmed > 0).cloned().collect();
+        let unclean = last_level.filter(|table| table.trimmed > 0 || table.tombstones > 0);
+        let unclean: Vec<_> = unclean.cloned().collect();
         let values = version.values.all().iter().filter(|file| file.usage.garbage > 0);
         let values = values.filter(|_| !canary!("engine/erasure-keeps-value-files"));
         let values: BTreeSet<_> = values.map(|file| file.table.meta().id).collect();
         drop(version);
 
-        for table in trimmed.into_iter().filter(|table| table.index_min <= flushed) {
+        for table in unclean.into_iter().filter(|table| table.index_min <= flushed) {
             dirty.insert(table.id);
             let range =
                 FullRange { start: table.smallest, end: [&table.largest[..], &[0]].concat() };
@@ -136,6 +139,13 @@ impl<'a> Erasure<'a> {
         dirty.extend(&values);
         compact(FullRange::everything(), Index(0), TableId(0), values)?;
         self.dirty = dirty;
+
+        // The first edit forgets the range deletions that no table needs. Retiring the file makes
+        // the second write a whole new manifest.
+        let _guard = tree.storage.lock_for_changes()?;
+        tree.install(Edit::default(), &[], |_| ())?;
+        tree.manifest().retire();
+        tree.install(Edit::default(), &[], |_| ())?;
         Ok(())
     }
 
@@ -157,6 +167,9 @@ impl<'a> Erasure<'a> {
         }
         let Some(first) = left.first().filter(|_| !canary!("engine/erasure-ignores-readers"))
         else {
+            if let Some(path) = tree.manifest().remove_replaced() {
+                return Ok(Some(TableHolder::Unknown(path)));
+            }
             tree.storage.disk.sync_dir(&tree.storage.dir)?;
             return Ok(None);
         };

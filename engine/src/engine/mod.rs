@@ -43,6 +43,7 @@ mod maintenance;
 mod open;
 mod pending_batch;
 mod pipeline;
+pub(crate) mod positions_file;
 mod replicated;
 pub(crate) mod resumer;
 mod scrub;
@@ -645,6 +646,11 @@ impl Engine {
     /// keyspace was never created, or has been renamed 1,024 times since.
     pub fn keyspace_name_at(&self, keyspace: KeyspaceId, index: Index) -> Option<String> {
         self.inner.tree.state().keyspaces.get(keyspace)?.name_at(index).map(str::to_owned)
+    }
+
+    /// Returns the index of the entry that has dropped a keyspace, if one has.
+    pub fn keyspace_dropped_at(&self, keyspace: KeyspaceId) -> Option<Index> {
+        self.inner.tree.state().keyspaces.get(keyspace)?.dropped
     }
 
     /// Returns the keyspace that an applied `KEYSPACE` entry has created or dropped, if any.

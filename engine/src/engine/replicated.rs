@@ -13,7 +13,7 @@ use strandline_wal::{Lsn, Wal};
 
 use crate::engine::Inner;
 use crate::manifest::edit::{Edit, Flushed};
-use crate::{Checkpoint, CheckpointInstall, Engine, Error, Index, InstallProgress, Result};
+use crate::{Checkpoint, CheckpointInstall, Engine, Index, InstallProgress, Result};
 
 impl Engine {
     /// Marks all entries up to `index` as committed and applies those that are durable.
@@ -145,53 +145,16 @@ impl Engine {
     ///
     /// If an applied entry is not flushed.
     pub fn close_with_machine_state(&self, machine_state: Vec<u8>) -> Result<()> {
-        self.save_flushed(self.flushed(), machine_state)?;
-        self.close()
-    }
-
-    /// Like [`close_with_machine_state`](Engine::close_with_machine_state), and makes the store
-    /// continue after `index`, which may skip indexes. The WAL then has only `first_entry`.
-    ///
-    /// This is for a directory that is marked as incomplete, because the store may not open after a
-    /// crash or an error in this call.
-    ///
-    /// # Errors
-    ///
-    /// If the disk fails.
-    ///
-    /// # Panics
-    ///
-    /// If an applied entry is not flushed, or is after `index`.
-    pub fn close_at(
-        &self,
-        index: Index,
-        machine_state: Vec<u8>,
-        first_entry: Option<&[u8]>,
-    ) -> Result<()> {
-        // From here on the tree in memory does not match the WAL, so nothing may apply or trim.
-        self.inner.background.stop();
-        self.inner.committer.stop(Error::Closed);
-        self.save_flushed(index, machine_state)?;
-
-        let wal = &self.inner.wal;
-        wal.reset(Lsn(index.0 + 1))?;
-        if let Some(entry) = first_entry {
-            wal.wait(wal.append(entry)?)?;
-        }
-        self.close()
-    }
-
-    /// Durably records that the tables have all entries up to `index`, with this machine state.
-    fn save_flushed(&self, index: Index, machine_state: Vec<u8>) -> Result<()> {
-        assert_eq!(self.flushed(), self.applied(), "the state is flushed");
-        assert!(index >= self.flushed(), "the flushed index never decreases");
+        let index = self.flushed();
+        assert_eq!(index, self.applied(), "the state is flushed");
         let edit = Edit { flushed: Some(Flushed { index, machine_state }), ..Edit::default() };
         self.confirm()?;
 
         // If the store is closed already, another process may own the manifest (invariant E7a).
-        let _guard = self.inner.tree.storage.lock_for_changes()?;
+        let guard = self.inner.tree.storage.lock_for_changes()?;
         self.inner.tree.install(edit, &[], |_| ())?;
-        Ok(())
+        drop(guard);
+        self.close()
     }
 
     /// Returns a checkpoint of the flushed state. Its files are not removed while it exists.

@@ -429,6 +429,12 @@ impl Manifest {
         Ok(Base { number, file, bytes, next_sequence })
     }
 
+    /// Removes the files that this manifest has replaced. Returns one that remains.
+    pub(crate) fn remove_replaced(&mut self) -> Option<PathBuf> {
+        self.remove_unused();
+        self.unused.first().map(|number| self.dir.join(manifest_name(*number)))
+    }
+
     /// A file that cannot be removed is left for the next call, or for the next opening.
     fn remove_unused(&mut self) {
         self.unused.retain(|number| {

@@ -88,15 +88,13 @@ impl Checkpoint {
         Checkpoint { tables: Vec::new(), manifest: Arc::new(manifest), ..self }
     }
 
-    /// Raises the index by `count`, as if that many entries without any effect had followed. This
-    /// drops the state machine's state.
-    pub(crate) fn skipping(self, count: u64) -> Checkpoint {
-        let index = Index(self.index.0 + count);
+    /// Drops the state machine's state.
+    pub(crate) fn without_machine_state(self) -> Checkpoint {
         let replayed = replay(MANIFEST_NAME.as_ref(), &self.manifest);
         let contents = replayed.expect("this process has encoded the manifest").contents;
-        let contents = Contents { flushed: index, machine_state: Vec::new(), ..contents };
+        let contents = Contents { machine_state: Vec::new(), ..contents };
         let (manifest, _) = encode_base(&contents, 1, 1);
-        Checkpoint { manifest: Arc::new(manifest), index, machine_state: Vec::new(), ..self }
+        Checkpoint { manifest: Arc::new(manifest), machine_state: Vec::new(), ..self }
     }
 
     /// Lists the files, starting with the manifest.

@@ -5,6 +5,7 @@ pub(crate) mod batch;
 pub(crate) mod bytes;
 pub(crate) mod cursor;
 pub(crate) mod entry;
+pub(crate) mod epochs;
 pub(crate) mod fragment;
 pub(crate) mod group;
 pub(crate) mod key;

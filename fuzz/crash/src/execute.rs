@@ -332,7 +332,7 @@ impl Runner<'_> {
         let db = self.machine.open(STORE)?;
         // Corruption in the journal of unsynced writes looks like the effect of a power cut.
         let may_lose_unsynced = self.had_power_cut || self.machine.is_corrupt();
-        self.model.recover(db.position().0, &self.state_of(&db)?, may_lose_unsynced)?;
+        self.model.recover(commits(&db), &self.state_of(&db)?, may_lose_unsynced)?;
         self.had_power_cut = false;
         self.tally.recoveries += 1;
         self.db = Some(db);
@@ -457,7 +457,7 @@ impl Runner<'_> {
         // Record the checkpoint first, so that the remains of a failed one are checked too.
         self.checkpoints.push((version, false));
 
-        let Position(position) = db.checkpoint(checkpoint_path(number))?;
+        let position = commits_until(db, db.checkpoint(checkpoint_path(number))?);
         self.checkpoints[number].1 = true;
         ensure(position == expected, || format!("a checkpoint at {expected} reports {position}"))
     }
@@ -466,13 +466,13 @@ impl Runner<'_> {
     fn check_checkpoint(&mut self, number: usize) -> Result {
         let (version, is_complete) = self.checkpoints[number].clone();
         let opened = self.machine.open(&checkpoint_path(number));
-        let (position, found) =
-            match opened.and_then(|db| Ok((db.position().0, self.state_of(&db)?))) {
-                Ok((0, _)) | Err(_) if !is_complete => return Ok(()),
-                Ok(contents) => contents,
-                // A checkpoint shares its tables with the store, and so their corruption.
-                Err(error) => return self.tolerate(Err(error.into())),
-            };
+        let (position, found) = match opened.and_then(|db| Ok((commits(&db), self.state_of(&db)?)))
+        {
+            Ok((0, _)) | Err(_) if !is_complete => return Ok(()),
+            Ok(contents) => contents,
+            // A checkpoint shares its tables with the store, and so their corruption.
+            Err(error) => return self.tolerate(Err(error.into())),
+        };
 
         self.tally.recoveries += 1;
         let describe = || {
@@ -509,7 +509,7 @@ impl Runner<'_> {
         }
 
         // A write that only deletes empty ranges is not a commit.
-        let position = db.position().0;
+        let position = commits(db);
         let before = self.model.current().position;
         if position == before && next == *self.model.state() {
             return Ok(());
@@ -535,7 +535,7 @@ impl Runner<'_> {
             // first commit reserves the library's internal keyspace. It is certain if the position
             // has advanced, and of unknown outcome after a storage error.
             if current.reservation.is_none() {
-                if db.position().0 > current.position {
+                if commits(db) > current.position {
                     self.model.reserve(true);
                 } else if let Err(error @ Error::Storage(_)) = created {
                     self.model.reserve(false);
@@ -643,7 +643,7 @@ impl Runner<'_> {
     fn compact(&mut self, db: &Db, name: &str, range: &Range) -> Result {
         let outcome = with!(self.keyspace(db, name)?, |it| it.compact_range(range.clone()));
         let next = self.model.current().position + 1;
-        let has_committed = db.position().0 == next;
+        let has_committed = commits(db) == next;
 
         if name == EXPIRING && (has_committed || matches!(outcome, Err(Error::Storage(_)))) {
             self.internal_commits.insert(next);
@@ -705,7 +705,7 @@ impl Runner<'_> {
         outcome: strandline::Result<()>,
     ) -> Result {
         let before = self.model.state().clone();
-        let last = db.position().0;
+        let last = commits(db);
         for position in self.model.current().position + 1..=last {
             let visible = next.as_ref().filter(|_| position == last && outcome.is_ok());
             self.model.acknowledge(visible.unwrap_or(&before).clone());
@@ -863,7 +863,7 @@ impl Runner<'_> {
         };
 
         let [then, now] = [&seen, &current].map(|at| at.state.get(read.keyspace, &read.key));
-        let has_committed = outcome.is_ok() && db.position().0 > current.position;
+        let has_committed = outcome.is_ok() && commits(db) > current.position;
         ensure(!has_committed || then == now, || {
             format!("a transaction missed a write of {read}")
         })?;
@@ -940,7 +940,7 @@ impl Runner<'_> {
         };
 
         // Corruption in the journal of unsynced writes looks like the effect of a power cut.
-        let Position(position) = reader.position();
+        let position = commits(&reader);
         let current = self.model.current().position;
         let oldest = if self.machine.is_corrupt() { self.model.durable() } else { current };
         let version = self.model.history().find(|version| version.position == position);
@@ -993,7 +993,7 @@ impl Runner<'_> {
         // The feed omits the reservation of the internal keyspace.
         let reservation = self.model.current().reservation;
         versions.retain(|later| Some(later.position) != reservation);
-        let mut feed = match db.changes(Position(version.position)) {
+        let mut feed = match db.changes(db.position_of(version.position)) {
             // Recovery drops the older segments if one that only the feed needs is damaged.
             Err(Error::ChangesTrimmed { .. })
                 if count > self.setup.retained_commits || self.machine.is_corrupt() =>
@@ -1010,7 +1010,7 @@ impl Runner<'_> {
         };
 
         while let Some(commit) = feed.try_next()? {
-            let Position(position) = commit.position;
+            let position = commits_until(db, commit.position);
 
             // Skip the internal commits that the feed has omitted.
             while versions
@@ -1040,6 +1040,15 @@ impl Runner<'_> {
             format!("the feed ends before commit {}", missing.unwrap_or(0))
         })
     }
+}
+
+/// Returns the number of a store's commits, by which the model knows its versions.
+fn commits(db: &Db) -> u64 {
+    commits_until(db, db.position())
+}
+
+fn commits_until(db: &Db, position: Position) -> u64 {
+    db.index_of(position).expect("a store knows the positions that it reports")
 }
 
 fn unexpected(error: &Error) -> Failure {

@@ -2,8 +2,8 @@
 //!
 //! A feed is behind an async lock, because its future borrows it while it waits.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_lock::{Mutex, MutexGuardArc};
@@ -17,7 +17,7 @@ use super::handle::Handle;
 use crate::arguments::{Seconds, timestamp};
 use crate::codec::Codec;
 use crate::errors::{Failure, Result};
-use crate::store::{Shared, Space, Store};
+use crate::store::{Space, Store};
 use crate::waiting::{Call, wait_without_gil};
 
 fn limit(timeout: Option<Seconds>) -> Duration {
@@ -79,15 +79,11 @@ fn fields<'py>(py: Python<'py>, codec: &Codec, change: &Change) -> Result<Fields
 #[pyclass(frozen, module = "strandline._native")]
 pub(crate) struct RawCommit {
     commit: Commit,
-    store: Weak<Shared>,
 }
 
 #[pymethods]
 impl RawCommit {
     fn changes_in<'py>(&self, py: Python<'py>, handle: &Handle) -> Result<Vec<Fields<'py>>> {
-        if !std::ptr::eq(self.store.as_ptr(), Arc::as_ptr(handle.0.store())) {
-            return Err(Failure::invalid("the keyspace belongs to another store"));
-        }
         let changes = self.commit.changes_in(&*handle.0.space.keyspace(py)?)?;
         changes.iter().map(|change| fields(py, handle.0.codec(), change)).collect()
     }
@@ -131,7 +127,7 @@ impl Feed {
             position.store(commit.position.0, Ordering::Relaxed);
             let at = commit.position.0;
             let is_expiry = commit.is_expiry;
-            let raw = RawCommit { commit, store: Arc::downgrade(&space.store) };
+            let raw = RawCommit { commit };
             Ok((at, changes, is_expiry, raw).into_py_any(py)?)
         }
     }

@@ -49,7 +49,7 @@ fn describe<'py>(
         name = backup.name(),
         store = store,
         time = seconds(backup.time_ms()),
-        position = backup.position_at(backup.index()),
+        position = backup.position(),
         table_bytes = backup.table_bytes(),
         archived_position = until.0,
         archived_time = seconds(until.1)
@@ -89,24 +89,24 @@ impl Backups {
 
     fn list<'py>(&self, py: Python<'py>) -> Result<Vec<Fields<'py>>> {
         let this = self.clone();
-        let catalogs = in_thread(py, move || {
+        let listed = in_thread(py, move || {
             let archives = match this.target()?.only_store() {
                 Err(backup::Error::NoBackup(_)) => Vec::new(),
                 archives => archives?,
             };
-            let catalogs =
-                archives.iter().map(|archive| Ok((archive.group().0, archive.catalog()?)));
-            catalogs.collect::<Result<Vec<_>>>()
+            let mut listed = Vec::new();
+            for archive in &archives {
+                let catalog = archive.catalog()?;
+                for backup in &catalog.backups {
+                    let (index, time_ms) = catalog.archived_until(backup);
+                    let until = (archive.position_at(backup, index)?, time_ms);
+                    listed.push((backup.clone(), archive.group().0, until));
+                }
+            }
+            Ok(listed)
         })?;
 
-        let mut all = Vec::new();
-        for (store, catalog) in &catalogs {
-            for backup in &catalog.backups {
-                let (index, time_ms) = catalog.archived_until(backup);
-                all.push(describe(py, backup, *store, (backup.position_at(index), time_ms))?);
-            }
-        }
-        Ok(all)
+        listed.iter().map(|(backup, store, until)| describe(py, backup, *store, *until)).collect()
     }
 
     /// Returns the numbers of backups and of objects, and the problems.
@@ -207,7 +207,7 @@ impl Archiver {
         let (store, backup) = self.call(py, |archiver, progress| {
             Ok((archiver.archive().group().0, archiver.backup(progress)?.backup))
         })?;
-        describe(py, &backup, store, (backup.position_at(backup.index()), backup.time_ms()))
+        describe(py, &backup, store, (backup.position(), backup.time_ms()))
     }
 
     fn archive_log(&self, py: Python<'_>) -> Result<()> {

@@ -32,7 +32,6 @@ use crate::commit::ingestion_space::Staged;
 use crate::commit::{Action, Write};
 use crate::keys::layout::{Deadline, Layout, split_index_key};
 use crate::keys::range::Bounds;
-use crate::state::gap;
 use crate::store::Store;
 use crate::upkeep::cleaning::abandoned;
 use crate::{
@@ -417,7 +416,7 @@ impl Sink {
             Sink::Staged { keyspace, batches } => {
                 let rows = engine::stage_batch(keyspace.id(), batches.count(), batch)?;
                 let position = db.store().commit(Write::durable(Action::Batch(rows)))?;
-                batches.add(batch, gap::unshift(position, db.store().engine()?.applied()));
+                batches.add(batch, index_of(db, position)?);
                 Ok(())
             }
         }
@@ -485,7 +484,14 @@ fn commit_staged(
 fn resolve(db: &Db, staging: &Temporary) -> Result<Position> {
     let engine = staging.discard().and_then(|()| db.store().current());
     let index = engine.map_err(|_| Error::Unknown)?.ingested_at(staging.id());
-    index.map(|index| db.store().gap().position(index)).ok_or_else(given_up)
+    index.map(|index| db.store().positions().of(index)).ok_or_else(given_up)
+}
+
+/// Returns the index of a commit that this process has made.
+fn index_of(db: &Db, position: Position) -> Result<engine::Index> {
+    // A replica knows the epoch of the commit once it has applied it.
+    db.store().current()?;
+    db.store().positions().index(position).ok_or_else(given_up)
 }
 
 fn given_up() -> Error {
@@ -532,7 +538,8 @@ mod tests {
         let mut batch = engine::Batch::new();
         batch.put(target, b"key", b"").unwrap();
         let rows = engine::stage_batch(staging.id(), 0, &batch).unwrap();
-        let Position(last) = db.store().commit(Write::durable(Action::Batch(rows))).unwrap();
+        let last = db.store().commit(Write::durable(Action::Batch(rows))).unwrap();
+        let last = db.index_of(last).unwrap();
         db.store().writer().unwrap().ingestion_space().prepare(staging.id(), Index(last)).unwrap();
         (db, staging)
     }

@@ -98,6 +98,23 @@ impl<K, V> Keyspace<K, V> {
         self.binding().map_or(Ok(()), |binding| self.store.check_binding(binding, view))
     }
 
+    /// Fails if the handle was dropped or stale once the entry `index` had been applied, and still
+    /// is.
+    pub(crate) fn check_valid_at(&self, index: engine::Index) -> Result<()> {
+        // The handle of a closed store can still decode the commits that its feed has returned.
+        let Ok(engine) = self.store.engine() else { return Ok(()) };
+        if engine.keyspace_dropped_at(self.id).is_some_and(|dropped| dropped <= index) {
+            return self.store.check_keyspace(self.id);
+        }
+
+        let is_later = self.binding.is_some_and(|binding| binding.opened < index);
+        let has_name = |then: String| Layout::decode(&then).name() == self.name();
+        if is_later && !engine.keyspace_name_at(self.id, index).is_some_and(has_name) {
+            return self.check_binding(None);
+        }
+        Ok(())
+    }
+
     pub(crate) fn layout(&self) -> &Arc<Layout> {
         &self.layout
     }

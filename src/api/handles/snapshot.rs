@@ -93,7 +93,7 @@ impl Snapshot {
     /// Returns the position of the last commit that the snapshot includes. It is
     /// [`Position::START`] if the snapshot could not be taken.
     pub fn position(&self) -> Position {
-        self.view.as_ref().map_or(Position::START, |view| self.store.gap().position(view.index()))
+        self.view.as_ref().map_or(Position::START, |view| self.store.positions().of(view.index()))
     }
 
     /// Returns the keyspaces of the snapshot in order of creation, as [bytes](Db::raw_keyspace).

@@ -40,12 +40,10 @@ pub use strandline_backup::{
 };
 use strandline_backup::{EMBEDDED, Restore};
 use strandline_disk::{Disk, RealDisk, SyncMethod};
-use strandline_engine::{Engine, EngineOptions};
+use strandline_engine::{Engine, EngineOptions, Epochs, Index};
 
-use crate::state::gap;
-use crate::state::gap::CopyKind;
 use crate::upkeep::backups::open_archiver;
-use crate::{Db, Position, StorageError, test_scope};
+use crate::{Db, StorageError, test_scope};
 
 /// A failure that other calls can have too gets its usual variant. The others become
 /// [`Backup`](crate::Error::Backup), so that a corrupt backup is not taken for a corrupt store.
@@ -106,7 +104,7 @@ pub fn restore_with(
 ) -> Result<Restored> {
     // A target has one archive for each replication group, and a local store is a single group.
     let archive = target.only_store()?.remove(0);
-    strandline_engine::refuse_empty_path(dir)?;
+    strandline_engine::check_path(dir)?;
     let mut options = EngineOptions::default();
     let (disk, dir) = match test_scope::disk_for(dir) {
         Some(disk) => {
@@ -118,7 +116,7 @@ pub fn restore_with(
         }
         None => (disk_for_restore(dir)?, dir.into()),
     };
-    let restore = Restore::begin(disk, &dir)?;
+    let restore = Restore::begin(Arc::clone(&disk), &dir)?;
 
     // This chooses the state machine that replays the archived log. A local store needs none. The
     // backups of a server or a replicated store are refused.
@@ -127,7 +125,9 @@ pub fn restore_with(
         _ => Err(backup.of_another_program(EMBEDDED)),
     };
     let close = |db: &Engine, restored: &Restored| {
-        gap::leave(db, CopyKind::Local(Position(restored.backup.position_at(restored.index))))
+        Epochs::of_copy(restored.index, restored.position).save(&*disk, &dir, db.log().id())?;
+        db.reset_log(Index(restored.index.0 + 1))?;
+        db.close()
     };
     let restored = restore.group_then(&archive, point, options, machine, progress, close)?;
 

@@ -4,5 +4,4 @@
 pub mod backup;
 #[cfg(feature = "metrics")]
 pub(crate) mod metrics;
-pub(crate) mod repair;
 pub(crate) mod salvage;

@@ -16,8 +16,6 @@ use crate::commit::{INTERNAL_KEYSPACE, is_internal};
 use crate::keys::layout::{Deadline, Layout, index_key};
 use crate::keys::range::Bounds;
 use crate::keys::schema::Schema;
-use crate::state::gap;
-use crate::state::gap::CopyKind;
 use crate::{Durability, Options, Result, Value};
 
 /// The copy is written in batches of this many bytes.
@@ -95,7 +93,7 @@ pub fn salvage_with(
     to: &Path,
     mut progress: impl FnMut(u64),
 ) -> Result<Salvaged> {
-    engine::refuse_empty_path(to)?;
+    engine::check_path(to)?;
     let mut options = options.clone().read_only(true);
     options.engine = options.engine.for_salvage();
     let source = options.open(from)?;
@@ -118,7 +116,13 @@ pub fn salvage_with(
         copier.copy_store()?;
 
         target.flush()?;
-        gap::leave(&target, CopyKind::Salvaged)?;
+        target.reset_log(engine::Index(target.applied().0 + 1))?;
+
+        // The copy may lack keys, so its state is that of no position of the original.
+        let mut epochs = engine::Epochs::default();
+        epochs.begin(engine::Index(1), source.store().now_ms(), target.log().id());
+        epochs.save(&*disk, &dir, target.log().id())?;
+        target.close()?;
         Ok(copier.salvaged)
     })
 }

@@ -127,7 +127,7 @@ impl Group {
             learners: members(true),
             down: down_members(host.node(), &raft),
             addresses,
-            applied: self.0.gap().position(status.applied),
+            applied: self.0.positions().of(status.applied),
             is_receiving_snapshot: raft.receiving.is_some(),
             snapshot_failure: raft.snapshot_failure.clone().or(no_room),
             lag_bytes: peers.map(|peer| (NodeId::hosting(peer.id).0, peer.lag_bytes)).collect(),

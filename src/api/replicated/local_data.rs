@@ -76,8 +76,11 @@ fn convert(dir: &Path) -> Result<()> {
 
     // The store may have been used locally since an earlier attempt. Opening it as a `Db` moves any
     // writes from its journal of unsynced writes, which the engine does not read, into the WAL.
-    Db::open(dir)?.close()?;
+    let db = Db::open(dir)?;
+    let epochs = engine::Epochs::of_copy(db.store().applied(), db.position().0);
+    db.close()?;
     let engine = open()?;
     prepare_founder(&engine, dir)?;
-    Ok(engine.close_with_machine_state(replaying(Box::new(RequestHandler::new())).state())?)
+    let handler = RequestHandler::new().with_epochs(epochs);
+    Ok(engine.close_with_machine_state(replaying(Box::new(handler)).state())?)
 }

@@ -19,7 +19,7 @@ use crate::roles::replica::handler::RequestHandler;
 use crate::roles::replica::host::RealHost;
 use crate::roles::replica::preparation::PreparationService;
 use crate::roles::replica::proposer::Proposer;
-use crate::state::gap::Gap;
+use crate::state::positions::{Positions, SHIFT_STEP};
 use crate::store::{Lifecycle, Store};
 use crate::upkeep::backups::cluster::NodeBackups;
 use crate::{Db, Error, Options, Position, Result};
@@ -76,19 +76,23 @@ pub struct Recovery {
 impl Recovery {
     /// Waits for a plan, whose steps have their own timeouts.
     fn wait_for(
+        stores: &Node,
         node: &node::Node,
         plan: impl Future<Output = node::Result<RecoveryPlan>>,
     ) -> Result<Self> {
         // The positions are those from before this recovery.
         let map = node.map();
-        let gap_of = |group| {
+        let positions_of = |group| {
             let earlier = map.as_ref().and_then(|map| map.groups.get(&group)?.recovery.as_ref());
-            Gap::after_recovery(earlier.map_or(0, |earlier| earlier.seed.generation()))
+            let number = earlier.map_or(0, |earlier| earlier.seed.generation());
+            let store = lock(&stores.0.stores).get(&group).and_then(Weak::upgrade);
+            let known = store.map(|store| store.positions()).unwrap_or_default();
+            Positions { shift: u64::from(number) * SHIFT_STEP, ..known }
         };
 
         let plan = block_on(Duration::MAX, plan).ok_or(Error::Unknown)??;
         let rebuilt =
-            plan.groups.iter().map(|one| (one.group.0, gap_of(one.group).position(one.last.index)));
+            plan.groups.iter().map(|one| (one.group.0, positions_of(one.group).of(one.last.index)));
         Ok(Self {
             is_needed: !plan.is_empty(),
             silent_nodes: plan.silent.iter().map(|node| node.0).collect(),
@@ -232,7 +236,7 @@ impl Node {
     /// does not have the newest list of members.
     pub fn plan_recovery(&self) -> Result<Recovery> {
         let node = self.member()?;
-        Recovery::wait_for(&node, node.plan_recovery())
+        Recovery::wait_for(self, &node, node.plan_recovery())
     }
 
     /// Brings the cluster back into service after it has lost a majority for good, and returns what
@@ -253,7 +257,7 @@ impl Node {
     pub fn recover(&self, lost: &[u64]) -> Result<Recovery> {
         let lost = lost.iter().copied().map(NodeId).collect();
         let node = self.member()?;
-        Recovery::wait_for(&node, node.recover(&lost))
+        Recovery::wait_for(self, &node, node.recover(&lost))
     }
 
     /// Closes all stores, transfers leadership where this node has it, and releases the directory

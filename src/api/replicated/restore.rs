@@ -4,16 +4,15 @@ use std::ops::Deref;
 use std::path::Path;
 
 use strandline_backup::{REPLICATED, Restore};
-use strandline_engine::{Engine, EngineOptions, GroupId, Index};
+use strandline_engine::{Engine, EngineOptions, Epochs, GroupId, Index};
 use strandline_node::backup::{Layout, replaying};
 
-use crate::Position;
 use crate::api::operating::backup::{
     Archive, Backup, Error, Point, Progress, Restored, Result, Target, disk_for_restore,
 };
+use crate::commit::lock;
 use crate::roles::replica::handler::RequestHandler;
-use crate::state::gap;
-use crate::state::gap::CopyKind;
+use crate::state::positions::SHIFT_STEP;
 
 /// The result of [`restore`]. It dereferences to the list of the stores that were restored.
 #[derive(Clone, Debug)]
@@ -79,7 +78,7 @@ pub fn restore_with(
     // Each store is a replication group with an archive of its own. The layout lists the groups
     // that the cluster had at `point`.
     let archives = target.only_store()?;
-    strandline_engine::refuse_empty_path(dir)?;
+    strandline_engine::check_path(dir)?;
     let point = &without_shift(&archives, point)?;
     let layout = Layout::at(&archives, point)?;
     let is_wanted = |archive: &&Archive| {
@@ -101,13 +100,24 @@ pub fn restore_with(
     let mut stores = Vec::new();
     for archive in archives.iter().filter(is_wanted) {
         // The archived log holds requests, which only the store's state machine can replay.
+        let handler = RequestHandler::new();
+        let replayed = handler.shared();
         let machine = |backup: &Backup| {
             if backup.program() != REPLICATED {
                 return Err(backup.of_another_program(REPLICATED));
             }
-            Ok(Some(replaying(Box::new(RequestHandler::new()))))
+            Ok(Some(replaying(Box::new(handler))))
         };
-        let close = |db: &Engine, _: &Restored| gap::leave(db, CopyKind::Replica);
+        let close = |db: &Engine, restored: &Restored| {
+            // With an epoch in its state, which ends with them, the new cluster begins another at
+            // its first election.
+            let mut state = db.machine_state();
+            if lock(&replayed.epochs).is_empty() && restored.index > Index(0) {
+                state.extend(Epochs::of_copy(restored.index, restored.position).encode());
+            }
+            db.reset_log(Index(restored.index.0 + 1))?;
+            db.close_with_machine_state(state)
+        };
         let options = EngineOptions::default();
         match restore.group_then(archive, point, options, machine, progress, close) {
             Ok(store) => stores.push(store),
@@ -132,7 +142,8 @@ pub fn restore_with(
     restore.finish(Some(&layout.encode())).map(|()| RestoredCluster { stores, missing })
 }
 
-/// Translates the position of a store that a recovery has rebuilt. Archives count log indexes.
+/// Translates the position of a store that a recovery has rebuilt, in an archive of release 0.1.
+/// That knows only log indexes.
 fn without_shift(archives: &[Archive], point: &Point) -> Result<Point> {
     let (Point::Index(position), [archive]) = (point, archives) else { return Ok(point.clone()) };
     let catalog = archive.catalog()?;
@@ -141,10 +152,14 @@ fn without_shift(archives: &[Archive], point: &Point) -> Result<Point> {
 
     // In a longer archive the index would be ambiguous, so the restore refuses the position.
     let len = last.saturating_sub(first);
-    if *position <= last || len >= gap::SHIFT_STEP {
+    if *position <= last
+        || len >= SHIFT_STEP
+        || archive.find_position(&catalog, *position)?.is_some()
+    {
         return Ok(point.clone());
     }
-    Ok(Point::Index(gap::unshift(Position(*position), Index(first + len / 2)).0))
+    let index = first + position.wrapping_sub(first) % SHIFT_STEP;
+    Ok(if index <= last { Point::Index(index) } else { point.clone() })
 }
 
 /// Returns whether the first backup in `archive` was never completed, or came after `point`.

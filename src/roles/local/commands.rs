@@ -63,7 +63,7 @@ impl LocalCommands {
         command: &Command,
         state: Layered,
         now_ms: u64,
-    ) -> Result<Option<Arc<Write>>> {
+    ) -> Result<Option<Write>> {
         let sender_version = command.version();
         let context = Context { state, now_ms, term: LOCAL_TERM, sender_version, progress: None };
         let (write, reply) =
@@ -75,6 +75,6 @@ impl LocalCommands {
 
         let write = write.filter(|write| !write.is_empty());
         command.note_written(write.as_ref().map_or(0, Write::size));
-        Ok(write.map(Arc::new))
+        Ok(write)
     }
 }

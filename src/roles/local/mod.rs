@@ -9,7 +9,9 @@
 //! | [`journal`] | copies unsynced writes to the page cache, so that they survive a killed process |
 //! | [`write_groups`] | lets one thread commit the small writes of several |
 //! | [`commands`] | the state that a command reads |
+//! | [`command_time`] | keeps the time of commands from running backwards after a restart |
 
+mod command_time;
 mod commands;
 pub(crate) mod journal;
 mod write_groups;
@@ -22,8 +24,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use strandline_disk::Disk;
 use strandline_disk::runtime::Wait;
 use strandline_engine as engine;
-use strandline_engine::{Engine, Index, PendingBatch};
+use strandline_engine::{Engine, Epochs, Index, PendingBatch};
 
+use self::command_time::CommandTime;
 use self::commands::LocalCommands;
 use self::journal::{Journal, PageCache};
 use self::write_groups::WriteGroups;
@@ -32,6 +35,7 @@ use crate::commit::history::WriteSet;
 use crate::commit::{Action, Reads, Write};
 use crate::state::directory::is_of_node;
 use crate::state::listeners::Listeners;
+use crate::state::positions;
 use crate::writer::role::{Appended, LOCAL_TERM, Role};
 use crate::writer::{Claims, Footprint, Obstacle, Order, Writer, conflict};
 use crate::{Durability, Leadership, Options, Position, Result};
@@ -43,6 +47,7 @@ pub(crate) struct Local {
     journal: Journal,
     groups: WriteGroups,
     commands: LocalCommands,
+    command_time: CommandTime,
     /// No other process writes to the store, so it knows of every renaming.
     may_have_renamed: AtomicBool,
 }
@@ -53,6 +58,7 @@ impl Local {
             journal,
             groups: WriteGroups::new(),
             commands: LocalCommands::default(),
+            command_time: CommandTime::default(),
             may_have_renamed: AtomicBool::new(false),
         })
     }
@@ -63,6 +69,13 @@ impl Local {
 }
 
 impl Role for Local {
+    fn open(&self, writer: &Writer, disk: &dyn Disk, dir: &Path) -> Result<Epochs> {
+        if let Some(time_ms) = command_time::load(writer.engine()) {
+            writer.raise_time_floor(time_ms);
+        }
+        positions::begin(writer.engine(), disk, dir, writer.wall_ms(), writer.runtime().random())
+    }
+
     fn commit(&self, writer: &Writer, write: Arc<Write>) -> Result<Position> {
         self.groups.commit(writer, &self.journal, write)
     }
@@ -133,18 +146,35 @@ impl Role for Local {
 
         // If the command writes nothing, its reply or error may still stem from a pending write. A
         // crash can lose that, so the reply must not be returned before it is visible.
-        let Some(write) = LocalCommands::run(writer.machine(), command, state, now_ms)? else {
+        let Some(mut write) = LocalCommands::run(writer.machine(), command, state, now_ms)? else {
             return Ok(Appended::Unneeded { wait_for: Some(last) });
         };
+
+        let is_stamped = self.command_time.stamp(writer.engine(), &mut write, now_ms)?;
+        let write = Arc::new(write);
 
         // The command has run, so it cannot wait for a claim. Later commands wait in its place.
         let footprint = Footprint::new(&write, WriteSet::of(&write));
         writer.key_locks().contest(&footprint.write_set);
-        match writer.validate(&write, &footprint.write_set, Claims::Ignore) {
+        let appended = match writer.validate(&write, &footprint.write_set, Claims::Ignore) {
             Ok(()) => writer.append_in_order(&write, footprint, order),
             Err(Obstacle::Invalid(error)) => Err(error),
             Err(_) => unreachable!("a command writes a batch without reads"),
+        };
+        if is_stamped && appended.is_ok() {
+            self.command_time.note_saved(now_ms);
         }
+        appended
+    }
+
+    fn reset_time(&self, writer: &Writer) -> Result<()> {
+        // A command holds this lock from reading the time until it has its place in the log.
+        let order = writer.lock_order(false);
+        writer.machine().time_floor().clear();
+        let Some(write) = self.command_time.removal(writer.engine())? else { return Ok(()) };
+
+        let footprint = Footprint::new(&write, WriteSet::of(&write));
+        writer.finish(writer.append_in_order(&write, footprint, order)?).map(drop)
     }
 
     fn sync(&self, writer: &Writer) -> Result<()> {

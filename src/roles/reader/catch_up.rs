@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use strandline_disk::{Disk, File};
 use strandline_engine as engine;
-use strandline_engine::{Entry, EntryKind, Index, KeyspaceCommand, ManifestEnd};
+use strandline_engine::{Entry, EntryKind, Epochs, Index, KeyspaceCommand, ManifestEnd};
 use strandline_wal::Follower;
 
 use crate::roles::local::journal::tail::JournalTail;
@@ -34,6 +34,8 @@ pub(crate) type Descriptors = Arc<Mutex<Vec<Weak<dyn File>>>>;
 /// A reader's place in the files of a local store.
 pub(crate) struct Tail {
     manifest: ManifestEnd,
+    /// They change whenever the writer opens the store.
+    epochs: Option<Epochs>,
     log: Follower,
     journal: JournalTail,
     /// The entries that were read but cannot be applied yet, because an earlier one is missing.
@@ -47,9 +49,12 @@ impl Tail {
     /// Notes the current ends of the files. Call this before the reader's recovery: an entry that
     /// arrives in between is then read twice, instead of being missed.
     pub(crate) fn find(disk: &dyn Disk, dir: &Path) -> Option<Self> {
+        let manifest = ManifestEnd::read(disk, &engine::state_dir(dir)).ok()?;
+        let log = Follower::at_end(disk, &engine::log_dir(dir))?;
         Some(Self {
-            manifest: ManifestEnd::read(disk, &engine::state_dir(dir)).ok()?,
-            log: Follower::at_end(disk, &engine::log_dir(dir))?,
+            manifest,
+            epochs: Epochs::load(disk, dir, log.log_id()).ok()?,
+            log,
             journal: JournalTail::find(disk, dir)?,
             waiting: BTreeMap::new(),
             room: APPENDED_LEN_MAX,
@@ -63,7 +68,7 @@ impl Tail {
         dir: &Path,
         engine: &engine::Engine,
     ) -> Option<Self> {
-        let Self { manifest, log, mut journal, mut waiting, mut room } = self;
+        let Self { manifest, epochs, log, mut journal, mut waiting, mut room } = self;
 
         // After a flush or a compaction, the reader must recover to get the new tables. Otherwise
         // its memtable would grow without limit, and it would hold the deleted tables open.
@@ -92,7 +97,10 @@ impl Tail {
         })?;
 
         // If the writer has restarted or flushed during the reads, they may mix two states.
-        if !journal.is_of_current_writer(disk, dir) || !has_same_tables() {
+        if !journal.is_of_current_writer(disk, dir)
+            || !has_same_tables()
+            || Epochs::load(disk, dir, log.log_id()).ok()? != epochs
+        {
             return None;
         }
 
@@ -117,7 +125,7 @@ impl Tail {
             );
             engine.wait(end).ok()?;
         }
-        Some(Self { manifest, log, journal, waiting, room })
+        Some(Self { manifest, epochs, log, journal, waiting, room })
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use strandline_disk::Disk;
 use strandline_disk::runtime::Wait;
 use strandline_engine as engine;
-use strandline_engine::{Engine, Index};
+use strandline_engine::{Engine, Epochs, Index};
 
 use super::catch_up::{Descriptors, Tail};
 use super::recover;
@@ -15,9 +15,13 @@ use crate::commit::command::Command;
 use crate::commit::{Reads, Write, lock};
 use crate::keys::layout::Deadline;
 use crate::state::listeners::Listeners;
+use crate::state::positions;
 use crate::writer::role::{Appended, LOCAL_TERM, Lapsed, Role};
 use crate::writer::{Footprint, Obstacle, Order, Writer};
-use crate::{Error, Leadership, Options, Result, Value};
+use crate::{Error, Leadership, Options, Position, Result, Value};
+
+/// A position that is more commits ahead of a reader is taken for one of another history.
+const LAG_MAX: u64 = 1 << 24;
 
 /// It outlives the engines that it recovers, each of which has a writer of its own.
 pub(crate) struct Reader {
@@ -44,7 +48,7 @@ impl Reader {
 
     pub(super) fn writer(self: &Arc<Self>, engine: Engine) -> Result<Writer> {
         let writer = Writer::new(engine, Arc::clone(self) as _, &self.options)?;
-        Ok(writer.in_dir(&self.disk, &self.dir, &self.options))
+        writer.in_dir(&self.disk, &self.dir, &self.options)
     }
 
     /// Notes that `engine` has all writes from before `time_ms`.
@@ -58,16 +62,28 @@ impl Reader {
         options.engine.engine.predecessor = old.as_predecessor();
         let (engine, tail) = recover(&self.disk, &self.dir, &options, &self.descriptors)?;
         if !continues(&engine, old, &options) {
-            let expected = "the store that this reader has opened".into();
-            let found = "another store, or an older copy; open it again".into();
-            let path = self.dir.clone();
-            return Err(strandline_wal::Error::Foreign { path, expected, found }.into());
+            return Err(self.another_store());
         }
         Ok((engine, tail))
+    }
+
+    fn another_store(&self) -> Error {
+        let expected = "the store that this reader has opened".into();
+        let found = "another store, or an older copy; open it again".into();
+        strandline_wal::Error::Foreign { path: self.dir.clone(), expected, found }.into()
     }
 }
 
 impl Role for Reader {
+    fn open(&self, writer: &Writer, disk: &dyn Disk, dir: &Path) -> Result<Epochs> {
+        // The end of a stale replica's log may be uncommitted, so it reports indexes.
+        #[cfg(feature = "replicated")]
+        if self.options.stale_replica.is_some() {
+            return Ok(Epochs::default());
+        }
+        positions::load(writer.engine(), disk, dir)
+    }
+
     fn check_writable(&self) -> Result<()> {
         Err(Error::ReadOnly)
     }
@@ -105,7 +121,17 @@ impl Role for Reader {
             current.load_seen_expired();
         } else {
             let (engine, new_tail) = self.recover_after(current.engine())?;
-            let new = self.writer(engine)?;
+            let mut new = self.writer(engine)?;
+
+            // A copy of the directory has the same log id, but other positions for other commits.
+            let seen = current.engine().applied();
+            let positions = new.positions();
+            if seen >= positions.epochs.known_from()
+                && positions.of(seen) != current.positions().of(seen)
+            {
+                return Err(self.another_store());
+            }
+            new.remember_epochs(&current);
             *tail = new_tail;
             *lock(writer) = Arc::new(new);
             self.renewals.release();
@@ -143,6 +169,18 @@ impl Role for Reader {
     fn check_feed(&self) -> Result<()> {
         let reason = "a stale replica has no change feed, because its log may be uncommitted";
         self.options.stale_replica.map_or(Ok(()), |_| Err(Error::InvalidArgument(reason.into())))
+    }
+
+    fn index_of(&self, writer: &Writer, position: Position, last: Index) -> Result<Option<Index>> {
+        if let Some(index) = writer.positions().index(position).filter(|index| *index <= last) {
+            return Ok(Some(index));
+        }
+
+        // The writer may have begun an epoch since this reader has caught up.
+        let saved = positions::load(writer.engine(), &*self.disk, &self.dir)?;
+        Ok(saved
+            .index(position.0)
+            .filter(|index| (last.0 + 1..=last.0 + LAG_MAX).contains(&index.0)))
     }
 
     fn leadership(&self) -> Result<Leadership> {

@@ -165,6 +165,20 @@ pub(crate) fn ordered_opening_entry(node: NodeId, owner: u32, replaced: u64) -> 
     [&header[..], &node.0.to_le_bytes(), &owner.to_le_bytes(), &replaced.to_le_bytes()].concat()
 }
 
+/// The byte with which the opening of an ordered session may end. It begins the first
+/// [epoch](super::positions).
+pub(crate) const WANTS_EPOCHS: u8 = 1;
+
+/// Returns the proposer's random number in the opening of an ordered session, if that asks for
+/// epochs.
+pub(crate) fn owner_that_wants_epochs(command: &[u8]) -> Option<u32> {
+    let mut input = Input(command);
+    let _node = input.u64().ok()?;
+    let owner = input.u32().ok()?;
+    let _replaced = input.u64().ok()?;
+    (input.0 == [WANTS_EPOCHS]).then_some(owner)
+}
+
 /// Returns the entry that releases the replies up to the request `received`.
 pub(crate) fn upkeep_entry(received: Request) -> Vec<u8> {
     let header = EntryHeader::of_kind(UPKEEP).encode();
@@ -360,6 +374,9 @@ pub(crate) fn decode_failure(detail: &[u8]) -> Failure {
     }
 }
 
+/// Precedes a reply whose position differs from its index. No outcome has this number.
+const POSITION_FOLLOWS: u8 = 0xff;
+
 /// The answer to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Reply {
@@ -367,6 +384,9 @@ pub(crate) struct Reply {
     pub outcome: Outcome,
     /// The entry that decided the outcome. After a retry, that is the first attempt.
     pub index: Index,
+    /// The position of that entry, because the sender may not have applied the start of its epoch.
+    /// A stored reply has the index here.
+    pub position: u64,
     /// More information, whose meaning depends on the outcome.
     pub detail: Vec<u8>,
 }
@@ -374,10 +394,14 @@ pub(crate) struct Reply {
 impl Reply {
     /// Returns a reply without a detail.
     pub(crate) fn plain(outcome: Outcome, index: Index) -> Self {
-        Self { outcome, index, detail: Vec::new() }
+        Self { outcome, index, position: index.0, detail: Vec::new() }
     }
 
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
+        if self.position != self.index.0 {
+            out.push(POSITION_FOLLOWS);
+            out.extend_from_slice(&self.position.to_le_bytes());
+        }
         out.push(self.outcome as u8);
         out.extend_from_slice(&self.index.0.to_le_bytes());
         put_bytes(out, &self.detail);
@@ -400,11 +424,12 @@ impl Reply {
         let mut input = Input(bytes);
         let mut replies = Vec::new();
         while !input.0.is_empty() {
-            replies.push(Reply {
-                outcome: input.outcome()?,
-                index: Index(input.u64()?),
-                detail: input.bytes()?.into(),
-            });
+            let has_position = input.0[0] == POSITION_FOLLOWS;
+            let position = has_position.then(|| input.take(1).and_then(|_| input.u64()));
+            let outcome = input.outcome()?;
+            let index = Index(input.u64()?);
+            let position = position.transpose()?.unwrap_or(index.0);
+            replies.push(Reply { outcome, index, position, detail: input.bytes()?.into() });
         }
         Ok(replies)
     }
@@ -564,11 +589,11 @@ mod tests {
             assert_eq!(format!("{:?}", decode_failure(bytes)), format!("{failure:?}"));
         }
 
-        let replaced = Reply { outcome: Outcome::Replaced, index: Index(3), detail: b"n".into() };
+        let replaced = Reply { detail: b"n".into(), ..Reply::plain(Outcome::Replaced, Index(3)) };
         assert_eq!(replaced.encode(), b"\x0a\x03\0\0\0\0\0\0\0\x01\0\0\0n");
         assert_eq!(Reply::decode(&replaced.encode()).unwrap(), replaced);
 
-        let reply = Reply { outcome: Outcome::NoKeyspace, index: Index(3), detail: b"d".into() };
+        let reply = Reply { detail: b"d".into(), ..Reply::plain(Outcome::NoKeyspace, Index(3)) };
         assert_eq!(reply.encode(), b"\x02\x03\0\0\0\0\0\0\0\x01\0\0\0d");
         assert_eq!(Reply::decode_all(&reply.encode()).unwrap(), [reply]);
     }

@@ -27,15 +27,16 @@ use std::time::Duration;
 
 use strandline_disk::canary;
 use strandline_engine as engine;
-use strandline_engine::{Changes, Entry, KeyspaceCommand, KeyspaceId, OpKind, Read, View};
+use strandline_engine::{Changes, Entry, Epochs, KeyspaceCommand, KeyspaceId, OpKind, Read, View};
 use strandline_replication::group::{self, ExecutorHealth, ReplyBuffer};
 
 use super::executor::CommandExecutor;
 use super::format::{
     Body, INTERNAL, Input, OPEN_ANONYMOUS_SESSION, OPEN_ORDERED_SESSION, OPEN_SESSION, Outcome,
     RELEASE_CLAIM, Reply, SessionKind, UPKEEP, body_of, decode_request, is_request, malformed,
-    skipped_key,
+    owner_that_wants_epochs, skipped_key,
 };
+use super::positions::{SharedEpochs, TermEpochs};
 use super::proof::{Proof, has_reads};
 use super::recent::RecentWrites;
 use super::sessions::{Sessions, Standing, upkeep};
@@ -45,8 +46,8 @@ use crate::commit::key_locks::{Claim, KeyLocks, LockId};
 use crate::commit::{INTERNAL_KEYSPACE, lock};
 use crate::keys::overlay::Overlay;
 
-/// The saved state is this magic, the latest time of a command, and the tables of sessions. Version
-/// 2 had no ordered sessions, and version 1 had no time either.
+/// The saved state is this magic, the latest time of a command, the tables of sessions, and the
+/// epochs if there are any. Version 2 had no ordered sessions, and version 1 had no time either.
 const STATE_MAGIC: [u8; 4] = *b"SLE3";
 const STATE_MAGIC_V2: [u8; 4] = *b"SLE2";
 const STATE_MAGIC_V1: [u8; 4] = *b"SLE1";
@@ -67,6 +68,7 @@ pub(crate) struct HandlerState {
     pub machine: Arc<MachineSlot>,
     /// Knows which nodes cannot run commands.
     pub health: Arc<ExecutorHealth>,
+    pub epochs: SharedEpochs,
 }
 
 impl HandlerState {
@@ -136,18 +138,27 @@ pub(crate) struct RequestHandler {
     /// applied some entries with a program that lacked it. It is therefore [`UNTIMED`] until the first
     /// session of a node, which no such program has opened.
     command_time_ms: u64,
+    epochs: TermEpochs,
 }
 
 impl RequestHandler {
     pub(crate) fn new() -> Self {
+        let epochs = TermEpochs::default();
         let state = HandlerState {
+            epochs: Arc::clone(&epochs.shared),
             sessions: Sessions::new().into(),
             recent: Mutex::default(),
             key_locks: Arc::new(KeyLocks::new()),
             machine: Arc::default(),
             health: Arc::default(),
         };
-        Self { state: Arc::new(state), command_time_ms: UNTIMED }
+        Self { state: Arc::new(state), command_time_ms: UNTIMED, epochs }
+    }
+
+    /// Returns this handler for a store whose entries so far have the positions in `epochs`.
+    pub(crate) fn with_epochs(mut self, epochs: Epochs) -> Self {
+        self.epochs.set(epochs);
+        self
     }
 
     pub(crate) fn shared(&self) -> Arc<HandlerState> {
@@ -209,7 +220,7 @@ impl RequestHandler {
             self.state.machine.time_floor().clear();
         }
         let (outcome, detail) = self.execute(body, time_ms, changes)?;
-        let reply = Reply { outcome, index: entry.index, detail };
+        let reply = Reply { detail, ..Reply::plain(outcome, entry.index) };
 
         // The reply is saved atomically with the writes, so no crash or snapshot can separate
         // them. A conflict is saved too: a late duplicate must not succeed after the caller was
@@ -357,6 +368,10 @@ impl group::Application for RequestHandler {
         })
     }
 
+    fn observe(&mut self, entry: &Entry<'_>) {
+        self.epochs.observe(entry);
+    }
+
     fn apply(
         &mut self,
         entry: &Entry<'_>,
@@ -367,13 +382,19 @@ impl group::Application for RequestHandler {
         let is_own_log = || changes.find_keyspace(INTERNAL_KEYSPACE) == Some(INTERNAL);
         match entry.header.kind {
             kind if is_request(kind) => {
-                self.attempt(entry, changes).map(|answer| answer.encode_into(reply.bytes))
+                let answer = self.attempt(entry, changes)?;
+                let position = self.epochs.current().position(answer.index);
+                Reply { position, ..answer }.encode_into(reply.bytes);
+                Ok(())
             }
             OPEN_ANONYMOUS_SESSION if is_own_log() => {
                 lock(&self.state.sessions).open(SessionKind::Bitmap, entry.index, 0, changes)
             }
             OPEN_SESSION if is_own_log() => self.open_session(SessionKind::Bitmap, entry, changes),
             OPEN_ORDERED_SESSION if is_own_log() => {
+                if let Some(random) = owner_that_wants_epochs(entry.command) {
+                    self.epochs.begin_first(entry, random.into());
+                }
                 self.open_session(SessionKind::Ordered, entry, changes)
             }
             UPKEEP if is_own_log() => {
@@ -391,6 +412,9 @@ impl group::Application for RequestHandler {
         let sessions = lock(&self.state.sessions);
         let mut state = [&STATE_MAGIC[..], &self.command_time_ms.to_le_bytes()].concat();
         sessions.encode(&mut state);
+        if !self.epochs.current().is_empty() {
+            state.extend(self.epochs.current().encode());
+        }
         state
     }
 
@@ -413,7 +437,11 @@ impl group::Application for RequestHandler {
             Some(STATE_MAGIC_V1) => self.command_time_ms = UNTIMED,
             _ => return Err(malformed("another program or version wrote this directory".into())),
         }
-        *lock(&self.state.sessions) = Sessions::decode(input.0, magic == Some(STATE_MAGIC))?;
+        *lock(&self.state.sessions) = Sessions::decode(&mut input, magic == Some(STATE_MAGIC))?;
+
+        let epochs =
+            if input.0.is_empty() { Some(Epochs::default()) } else { Epochs::decode(input.0) };
+        self.epochs.set(epochs.ok_or_else(|| malformed("the saved epochs are invalid".into()))?);
         Ok(())
     }
 }
@@ -642,7 +670,7 @@ pub(super) mod tests {
         session.finish_attempt(opened);
         let labels: Vec<_> = session.begin_attempt(1, 3).collect();
 
-        let handler = RequestHandler { state: Arc::clone(&log.handler), command_time_ms: UNTIMED };
+        let handler = RequestHandler { state: Arc::clone(&log.handler), ..RequestHandler::new() };
         let check = group::Application::brief_check(&handler);
         let is_brief = |label: Label, body: &Body<'_>| {
             let mut entry = label.new_entry(0);

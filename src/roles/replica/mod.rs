@@ -22,6 +22,7 @@ mod executor;
 pub(crate) mod format;
 pub(crate) mod handler;
 pub(crate) mod host;
+mod positions;
 pub(crate) mod preparation;
 pub(crate) mod proof;
 pub(crate) mod proposer;
@@ -32,7 +33,6 @@ mod sessions;
 mod tests;
 pub(crate) mod window;
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -48,6 +48,7 @@ use self::handler::HandlerState;
 use self::host::{Host, RealHost};
 use self::proposer::{Proposer, Ticket};
 use crate::commit::{Action, Write, lock};
+use crate::state::positions::Positions;
 use crate::{Error, Result, StorageError};
 
 /// This node's replica of a store. Dropping it closes the replica.
@@ -56,14 +57,13 @@ pub(crate) struct ReplicatedLog {
     handler: Arc<HandlerState>,
     /// The proposer's thread. It is `None` once the replica is closed, and in a cluster test.
     thread: Mutex<Option<JoinHandle<()>>>,
-    /// The last result of [`recovery_number`](Self::recovery_number). A fenced node has no map.
-    recovery_number: AtomicU32,
 }
 
 impl ReplicatedLog {
     /// The caller must [run](Proposer::run) the proposer.
     pub(crate) fn new(proposer: Arc<Proposer>, handler: Arc<HandlerState>) -> Self {
-        Self { proposer, handler, thread: Mutex::default(), recovery_number: AtomicU32::new(0) }
+        proposer.positions.follow(&handler.epochs);
+        Self { proposer, handler, thread: Mutex::default() }
     }
 
     pub(crate) fn start(proposer: Arc<Proposer>, handler: Arc<HandlerState>) -> Result<Self> {
@@ -133,16 +133,12 @@ impl ReplicatedLog {
         }
     }
 
-    /// Returns the number of the latest recovery that has rebuilt this store, or 0. It rises with
-    /// each.
-    pub(crate) fn recovery_number(&self) -> u32 {
-        let in_map = self.host().real().and_then(|host| {
-            let map = host.node().map()?;
-            Some(map.groups.get(&host.group().id())?.recovery.as_ref()?.seed.generation())
-        });
-        match in_map {
-            Some(number) => self.recovery_number.fetch_max(number, Ordering::Relaxed).max(number),
-            None => self.recovery_number.load(Ordering::Relaxed),
+    /// Returns the source of the store's positions, for a reader that may outlive it.
+    pub(crate) fn epochs_for_backups(&self) -> impl Fn() -> engine::Epochs + Send + use<> {
+        let positions = Arc::clone(&self.proposer.positions);
+        move || {
+            let Positions { epochs, shift } = positions.current();
+            epochs.shifted(shift)
         }
     }
 

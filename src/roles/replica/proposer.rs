@@ -52,10 +52,11 @@ use strandline_node::{Completion, CompletionSink, Failure, Refusal, Tag, Waiter}
 use strandline_replication::group::{Deadline, Delay, Request};
 
 use super::format::{
-    Body, INTERNAL, Outcome, Reply, SESSION_END, decode_failure, encode_failure, reply_key,
-    request_of_reply_key, upkeep_entry,
+    Body, INTERNAL, Outcome, Reply, SESSION_END, WANTS_EPOCHS, decode_failure, encode_failure,
+    reply_key, request_of_reply_key, upkeep_entry,
 };
 use super::host::Host;
+use super::positions::ReplicaPositions;
 use super::proof::add_binding;
 use super::sessions::client::{BACKLOG_LEN_MAX, Session, Setback};
 use super::sessions::upkeep::Schedule;
@@ -94,6 +95,7 @@ const APPLY_WAIT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Proposer {
     pub host: Arc<dyn Host>,
+    pub(super) positions: Arc<ReplicaPositions>,
     timeout: Duration,
     queue: Arc<Queue>,
     /// The number that identifies the last attempt. Its lock makes attempts reach the group in
@@ -194,7 +196,7 @@ impl Ticket {
         self.proposer.host.observe_outcome(self.sequence, &reply);
         self.proposer.settle(self.sequence, index);
 
-        let Reply { outcome, index, detail } = reply?;
+        let Reply { outcome, position, detail, .. } = reply?;
         match (&self.write.action, outcome) {
             (Action::Command(command), Outcome::Done) => command.answer(Ok(detail)),
             (Action::Command(command), Outcome::Failed) => {
@@ -203,7 +205,7 @@ impl Ticket {
             (_, Outcome::Done) => {}
             _ => return Err(self.proposer.error(outcome, &detail)),
         }
-        Ok(Position(index.0))
+        Ok(Position(position + self.proposer.positions.shift()))
     }
 }
 
@@ -240,6 +242,7 @@ impl Proposer {
             Queue { state: state.into(), has_work: Event::new(), has_finished: Event::new() };
 
         Arc::new(Self {
+            positions: Arc::new(ReplicaPositions::new(Arc::clone(&host))),
             host,
             timeout,
             queue: queue.into(),
@@ -296,7 +299,10 @@ impl Proposer {
         *token += 1;
         let oldest = state.last_finished() + 1;
         let first = oldest + positions.start as u64;
-        let opening = state.session.begin_opening(*token);
+        let mut opening = state.session.begin_opening(*token);
+        if let Some(entry) = opening.as_mut().filter(|_| self.positions.wants_epochs()) {
+            entry.push(WANTS_EPOCHS);
+        }
         let mut requests = Vec::new();
         if opening.is_none() {
             let labels = state.session.begin_attempt(*token, positions.len());

@@ -4,16 +4,18 @@
 //! those, so the replicas check the reads of a transaction once more. A command is proposed as it
 //! is, and the leader runs it.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sha2::{Digest, Sha256};
+use strandline_disk::Disk;
 use strandline_disk::runtime::{Runtime, Wait};
-use strandline_engine::{Engine, Entry, EntryKind, GroupId, Index, KeyspaceId, View};
+use strandline_engine::{Engine, Entry, EntryKind, Epochs, GroupId, Index, KeyspaceId, View};
 use strandline_node::{NodeId, Refusal};
 
 use super::format::{Body, INTERNAL, SKIPPED_SLOTS, decode_request, is_request, skipped_key};
-use super::host::Host;
+use super::host::{Host, RealHost};
 use super::proof::{self, Proof};
 use super::{ReplicatedLog, preparation, window};
 use crate::commit::command::{Command, MachineSlot};
@@ -24,6 +26,7 @@ use crate::commit::{Action, Reads, Write, lock};
 use crate::keys::layout::Deadline;
 use crate::keys::overlay::Layered;
 use crate::state::listeners::Listeners;
+use crate::state::positions::Positions;
 use crate::writer::key_lock::Reach;
 use crate::writer::role::{Appended, Role};
 use crate::writer::{Footprint, Obstacle, Order, Writer};
@@ -255,6 +258,22 @@ impl Role for ReplicatedLog {
 
     fn listen(&self, _: &Listeners) -> Wait<'_> {
         self.host().progress()
+    }
+
+    /// The epochs are in the replicated state.
+    fn open(&self, _: &Writer, _: &dyn Disk, _: &Path) -> Result<Epochs> {
+        Ok(Epochs::default())
+    }
+
+    fn positions(&self, _: &Arc<Epochs>) -> Positions {
+        self.proposer.positions.current()
+    }
+
+    fn identity(&self, _: &Engine) -> u64 {
+        let of_host = |host: &RealHost| {
+            Some(host.node().map()?.cluster.0 ^ host.group().id().0.reverse_bits())
+        };
+        self.host().real().and_then(of_host).unwrap_or(1)
     }
 
     /// Programs store the result, so the formula must never change.

@@ -1,14 +1,11 @@
 //! A local store as the source of backups.
 
 use strandline_backup::{Embedded, Source};
-use strandline_engine::{Engine, Index};
-
-use crate::state::gap::Gap;
+use strandline_engine::{Engine, Epochs, Index};
 
 pub(super) struct LocalStore {
     pub(super) store: Embedded,
-    /// Translates the first index of a restored store into the position that it reports.
-    pub(super) gap: Gap,
+    pub(super) epochs: Epochs,
 }
 
 impl Source for LocalStore {
@@ -24,7 +21,7 @@ impl Source for LocalStore {
         self.store.committed()
     }
 
-    fn position(&self, index: Index) -> u64 {
-        self.gap.position(index).0
+    fn epochs(&self) -> Epochs {
+        self.epochs.clone()
     }
 }

@@ -250,16 +250,19 @@ pub(crate) fn open_archiver(
     writer.role().check_writable().map_err(|error| Error::InvalidInput(error.to_string()))?;
     #[cfg(feature = "replicated")]
     if let Some(replica) = writer.role().replica() {
-        use strandline_node::backup::archiver;
+        use strandline_node::backup::archiver_with;
 
         let host = replica.real_host().map_err(|error| Error::InvalidInput(error.to_string()))?;
         let node = host.node();
         let no_login = Box::new(|| None);
         let program = strandline_backup::REPLICATED;
-        return archiver(Some(node), host.group(), node.dir(), program, target, no_login);
+        let epochs = Box::new(replica.epochs_for_backups());
+        let dir = node.dir();
+        return archiver_with(Some(node), host.group(), dir, program, target, no_login, epochs);
     }
 
     let archive = target.archive_of(Arc::clone(disk), dir, None, GroupId::FIRST)?;
-    let source = LocalStore { store: Embedded(writer.engine().clone()), gap: writer.gap() };
+    let epochs = (*writer.positions().epochs).clone();
+    let source = LocalStore { store: Embedded(writer.engine().clone()), epochs };
     Ok(Archiver::new(source, archive))
 }

@@ -1,18 +1,20 @@
 //! Implements [`Db::erase_deleted`](crate::Db::erase_deleted).
 //!
-//! The call first deletes the rows that are dead but still stored: expired keys, abandoned
-//! keyspaces and the replies of a replicated store. It then deals with each kind of file:
+//! The call first deletes the rows that are dead but still stored: expired keys, the index rows of
+//! deleted keys, abandoned keyspaces and the replies of a replicated store. It then deals with each
+//! kind of file:
 //!
 //! | file | action |
 //! |---|---|
 //! | table, value file | rewritten; the old file is removed unless a reader holds it |
 //! | WAL segment, also a free or recycled one | removed |
-//! | WAL segment that is retained, or that a backup or an open change feed needs | searched for deleted values, and rewritten without its stale tail |
+//! | WAL segment that is retained, or that a backup or an open change feed needs | searched for deleted keys and values, and rewritten without its stale tail |
 //! | journal | removed, once the WAL is synced |
 //! | file of a snapshot transfer | removed by the replica |
 //! | file of an unfinished ingestion | reported |
 //! | file that is set aside, or of an unknown kind | reported, because it may be the only copy of lost writes |
-//! | manifest, hard state, watermarks, reserve | left alone, because they hold no values |
+//! | manifest | replaced, because it has the bounds of tables and of deleted ranges |
+//! | hard state, watermarks, positions, reserve | left alone, because they hold no keys or values |
 //!
 //! Nothing about an erasure is stored. Each step leaves a valid store, and after a crash the
 //! program calls it again.
@@ -23,10 +25,13 @@ use std::time::Duration;
 
 use strandline_disk::{Disk, canary, finish_removals, is_tombstone, remove_name};
 use strandline_engine as engine;
-use strandline_engine::{Entry, EntryKind, Erasure, GroupId, Index, OpKind, TableHolder};
+use strandline_engine::{
+    Entry, EntryKind, Erasure, GroupId, Index, KeyspaceId, OpKind, TableHolder,
+};
 
 use super::feeds::SkipEmpty;
-use super::{abandoned, purge};
+use super::{abandoned, orphans, purge};
+use crate::commit::INTERNAL_KEYSPACE;
 use crate::store::Store;
 use crate::writer::Writer;
 use crate::writer::backlog::sweep::expiring_keyspaces;
@@ -136,6 +141,15 @@ impl<'a> Call<'a> {
             let now_ms = self.store.now_ms();
             for (keyspace, layout) in &expiring {
                 purge::delete_expired(self.writer, *keyspace, layout, now_ms)?;
+
+                // A lap that meets a concurrent put leaves some rows behind.
+                self.wait_for(|| {
+                    let is_complete = match orphans::run(self.writer, *keyspace, &self.cancel) {
+                        Err(Error::KeyspaceDropped { .. }) => true,
+                        lap => lap?,
+                    };
+                    Ok((!is_complete).then(|| unavailable("deleted keys keep being put again")))
+                })?;
             }
         }
 
@@ -184,8 +198,8 @@ impl<'a> Call<'a> {
             return Ok(Some(Holder::Replica));
         }
         let holder = if is_trimmed_through(goal) {
-            let trimmed = Position(self.engine.log().first().0 - 1);
-            Holder::ChangeFeed { erased_through: self.store.gap().shifted(trimmed) }
+            let trimmed = Index(self.engine.log().first().0 - 1);
+            Holder::ChangeFeed { erased_through: self.store.positions().of(trimmed) }
         } else {
             Holder::Backup
         };
@@ -243,33 +257,94 @@ impl<'a> Call<'a> {
         Ok(false)
     }
 
-    /// Returns whether an entry may have a value that its key no longer has.
+    /// Returns whether an entry may have a key that does not exist, or a value that its key no
+    /// longer has.
     fn has_deleted_value(&self, entry: &Entry<'_>) -> Result<bool> {
-        #[cfg(feature = "replicated")]
-        use crate::roles::replica::format::{Body, body_of};
-
-        let batch = match entry.header.kind {
-            EntryKind::BATCH => entry.command,
-            EntryKind::FRAGMENT => return Ok(true),
+        match entry.header.kind {
+            EntryKind::BATCH => self.batch_has_deleted(entry.command),
+            EntryKind::KEYSPACE => self.ingestion_has_deleted(entry.command),
+            EntryKind::FRAGMENT => Ok(true),
             #[cfg(feature = "replicated")]
-            _ if self.writer.role().is_replicated() => match body_of(entry) {
-                Some(Body::Write { batch, .. } | Body::Result { detail: [], batch, .. }) => batch,
-                // A reply can have any value that its command has read.
-                Some(Body::Result { .. }) => return Ok(true),
-                _ => return Ok(false),
-            },
-            _ => return Ok(false),
+            _ if self.writer.role().is_replicated() => self.request_has_deleted(entry),
+            _ => Ok(false),
+        }
+    }
+
+    #[cfg(feature = "replicated")]
+    fn request_has_deleted(&self, entry: &Entry<'_>) -> Result<bool> {
+        use crate::commit::history::ReadSet;
+        use crate::roles::replica::format::{Body, body_of};
+        use crate::roles::replica::proof::Proof;
+
+        let in_ranges = |set: &ReadSet| -> Result<bool> {
+            for (keyspace, bounds) in set.ranges() {
+                if self.range_has_deleted(*keyspace, &bounds.start, bounds.end.as_deref())? {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
+        };
+        let in_proof = |proof: &[u8]| -> Result<bool> {
+            Ok(!proof.is_empty() && in_ranges(&Proof::decode(proof)?.reads)?)
         };
 
+        Ok(match body_of(entry) {
+            Some(Body::Write { proof, batch }) => {
+                in_proof(proof)? || self.batch_has_deleted(batch)?
+            }
+            Some(Body::Result { detail: [], batch, .. }) => self.batch_has_deleted(batch)?,
+            // A reply can have any value that its command has read.
+            Some(Body::Result { .. }) => true,
+            Some(Body::Claim { claim, .. }) => {
+                in_ranges(&claim.reads)? || in_ranges(&claim.writes)?
+            }
+            Some(Body::Keyspace(command)) => self.ingestion_has_deleted(command)?,
+            Some(Body::Ingest { proof, command }) => {
+                in_proof(proof)? || self.ingestion_has_deleted(command)?
+            }
+            _ => false,
+        })
+    }
+
+    fn ingestion_has_deleted(&self, command: &[u8]) -> Result<bool> {
+        match engine::decode_keyspace_command(command)? {
+            engine::KeyspaceCommand::Ingest(ingest) => self.batch_has_deleted(ingest.ranges),
+            _ => Ok(false),
+        }
+    }
+
+    fn batch_has_deleted(&self, batch: &[u8]) -> Result<bool> {
+        let internal = self.engine.keyspace(INTERNAL_KEYSPACE);
         for op in engine::Batch::decode(batch) {
             let op = op?;
-            if let OpKind::Put(value) = op.kind
-                && self.engine.get(op.keyspace, op.key)?.as_deref() != Some(value)
-            {
+            let has_deleted = match op.kind {
+                _ if Some(op.keyspace) == internal => false,
+                OpKind::Put(value) => {
+                    self.engine.get(op.keyspace, op.key)?.as_deref() != Some(value)
+                }
+                OpKind::Delete => self.is_missing(op.keyspace, op.key)?,
+                OpKind::DeleteRange { end } => self.range_has_deleted(op.keyspace, op.key, end)?,
+            };
+            if has_deleted {
                 return Ok(true);
             }
         }
         Ok(false)
+    }
+
+    /// Either bound may be a key. The end of a range that includes a key is that key and a 0.
+    fn range_has_deleted(
+        &self,
+        keyspace: KeyspaceId,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> Result<bool> {
+        let end = end.map(|end| end.strip_suffix(&[0]).unwrap_or(end)).unwrap_or_default();
+        Ok(self.is_missing(keyspace, start)? || self.is_missing(keyspace, end)?)
+    }
+
+    fn is_missing(&self, keyspace: KeyspaceId, key: &[u8]) -> Result<bool> {
+        Ok(!key.is_empty() && self.engine.get(keyspace, key)?.is_none())
     }
 
     /// Looks for the files of a snapshot transfer, and for those that the store does not use.

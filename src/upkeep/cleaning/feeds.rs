@@ -1,15 +1,24 @@
-//! Keeps an erasure from trimming the commits that an open change feed has yet to read.
+//! The open change feeds of a store. They share the memory for reading ahead, and an erasure must
+//! not trim the commits that they have yet to read.
 //!
 //! A feed normally holds nothing. But an erasure seals the active segment, which lets the WAL be
 //! trimmed to its very end. It therefore gives each open feed a [`LogHold`]. The hold outlasts the
 //! call, until the feed has read all that the call has sealed.
 
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use strandline_engine::{Engine, Index, KeyspaceId, LogHold};
+use strandline_engine::{Engine, Index, KeyspaceId, LogHold, MemoryReservation};
 
 use crate::commit::lock;
 use crate::store::Store;
+
+/// One feed copies at most about this many bytes out of the WAL at a time.
+pub(crate) const READ_AHEAD_MAX: usize = 1 << 20;
+
+/// The bytes that all feeds of a store may read ahead, unless it has a memory budget.
+const ALL_READ_AHEAD_MAX: usize = 32 << 20;
 
 /// Moves a bookmark toward an index, past the entries that have no changes for its feed. Only the
 /// feed's own module can tell which those are.
@@ -17,7 +26,53 @@ pub(crate) type SkipEmpty = fn(&Arc<Store>, &Bookmark, Index);
 
 /// The open change feeds of a store.
 #[derive(Default)]
-pub(crate) struct Feeds(Mutex<Vec<Weak<Bookmark>>>);
+pub(crate) struct Feeds {
+    bookmarks: Mutex<Vec<Weak<Bookmark>>>,
+    /// The bytes of all their [`ReadAhead`]s.
+    read_ahead: Arc<AtomicUsize>,
+}
+
+/// The entries that a feed has copied out of the WAL, and has not passed yet.
+#[derive(Default)]
+pub(crate) struct ReadAhead {
+    entries: VecDeque<Vec<u8>>,
+    /// It lasts until the last entry is gone.
+    charge: Option<Charge>,
+}
+
+struct Charge {
+    len: usize,
+    total: Arc<AtomicUsize>,
+    _in_budget: Option<MemoryReservation>,
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.len, Ordering::Relaxed);
+    }
+}
+
+impl ReadAhead {
+    pub(crate) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(crate) fn front(&self) -> Option<&Vec<u8>> {
+        self.entries.front()
+    }
+
+    pub(crate) fn pop_front(&mut self) {
+        self.entries.pop_front();
+        if self.entries.is_empty() {
+            self.entries = VecDeque::new();
+            self.charge = None;
+        }
+    }
+}
 
 /// How far one feed has read the WAL.
 pub(crate) struct Bookmark {
@@ -37,7 +92,7 @@ struct State {
 impl Feeds {
     pub(crate) fn register(&self, read: Index, only: Option<KeyspaceId>) -> Arc<Bookmark> {
         let bookmark = Bookmark::new(read, only);
-        let mut all = lock(&self.0);
+        let mut all = lock(&self.bookmarks);
         if all.len() == all.capacity() {
             all.retain(|bookmark| bookmark.strong_count() > 0);
         }
@@ -45,8 +100,40 @@ impl Feeds {
         bookmark
     }
 
+    /// Returns the bytes that one feed may read ahead now. It gets an equal part of the memory, as
+    /// far as the feeds that have read earlier have left that.
+    pub(crate) fn share(&self, engine: &Engine) -> usize {
+        let all = engine.memory_budget().map_or(ALL_READ_AHEAD_MAX, |budget| budget.buffer_share());
+        let left = all.saturating_sub(self.read_ahead.load(Ordering::Relaxed));
+        (all / lock(&self.bookmarks).len().max(1)).min(left).clamp(1, READ_AHEAD_MAX)
+    }
+
+    /// Keeps the first of `entries`, which its feed decodes at once, and the next ones up to
+    /// `len_max` bytes. The WAL returns whole groups of entries, which can be far more.
+    pub(crate) fn keep(
+        &self,
+        engine: &Engine,
+        mut entries: Vec<Vec<u8>>,
+        len_max: usize,
+    ) -> ReadAhead {
+        let mut len = 0;
+        let fits = |entry: &&Vec<u8>| {
+            let with_entry = len + size_of::<Vec<u8>>() + entry.len();
+            (with_entry <= len_max).then(|| len = with_entry).is_some()
+        };
+        entries.truncate(1 + entries.iter().skip(1).take_while(fits).count());
+        entries.shrink_to_fit();
+
+        let charge = (len > 0).then(|| {
+            self.read_ahead.fetch_add(len, Ordering::Relaxed);
+            let in_budget = engine.memory_budget().map(|budget| budget.reserve(len));
+            Charge { len, total: Arc::clone(&self.read_ahead), _in_budget: in_budget }
+        });
+        ReadAhead { entries: entries.into(), charge }
+    }
+
     fn open(&self) -> Vec<Arc<Bookmark>> {
-        lock(&self.0).iter().filter_map(Weak::upgrade).collect()
+        lock(&self.bookmarks).iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Holds the WAL for each feed that has not lost its next entry already, and returns those.

@@ -126,21 +126,23 @@ pub(super) fn step(writer: &Writer) -> bool {
     counts.removed >= HURRY_ROWS
 }
 
-/// Runs a whole lap now, without needing credit. `Keyspace::compact_range` calls this.
+/// Runs a whole lap now, without needing credit. Returns whether it has removed every orphan.
 pub(crate) fn run(
     writer: &Writer,
     keyspace: KeyspaceId,
     cancel: &engine::CancelToken,
-) -> Result<()> {
+) -> Result<bool> {
+    let mut is_complete = true;
     let mut lap = Lap { on_conflict: OnConflict::Wait, ..Lap::new(keyspace) };
     while lap.rest.is_some() {
         cancel.check()?;
         let appended = advance(&mut lap, writer, STEP_ROWS, &mut Counts::default())?;
         match appended.map(|appended| writer.finish(appended)) {
+            None | Some(Ok(_)) => {}
             // Somebody has put one of the keys again. The other rows wait for a later lap.
-            None | Some(Ok(_) | Err(Error::Conflict)) => {}
+            Some(Err(Error::Conflict)) => is_complete = false,
             Some(Err(error)) => return Err(error),
         }
     }
-    Ok(())
+    Ok(is_complete)
 }

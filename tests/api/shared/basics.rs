@@ -162,7 +162,7 @@ fn mistakes_return_typed_errors_and_change_nothing() {
         db.drop_keyspace(&db),
         db.batch().put(&other, "key", "value"),
         db.transaction().iter(&other).next().unwrap().map(drop),
-        db.changes(Position(1000)).map(drop),
+        db.changes(db.position_of(db.index_of(db.position()).unwrap() + 1000)).map(drop),
         db.checkpoint(&dir).map(drop),
         Db::options().sync_interval(Duration::ZERO).open(&dir).map(drop),
         Db::options().memtable_size(0).open(&dir).map(drop),

@@ -90,9 +90,10 @@ fn a_large_commit_is_one_item_of_a_feed_that_starts_anywhere_before_it() {
         batch.put(&db, [key], vec![key; 1 << 20]).unwrap();
     }
     let end = batch.commit().unwrap();
+    db.get("small").unwrap();
 
-    for start in before.0..end.0 {
-        let commits = drain(db.changes(Position(start)).unwrap());
+    for start in db.index_of(before).unwrap()..db.index_of(end).unwrap() {
+        let commits = drain(db.changes(db.position_of(start)).unwrap());
         let is_intact = |(key, change): (u8, &Change)| matches!(change, Change::Put { value, .. } if *value == vec![key; 1 << 20]);
         assert_eq!(Vec::from_iter(commits.iter().map(Vec::len)), [5], "from {start}");
         assert!((0..).zip(&commits[0]).all(is_intact), "from {start}");
@@ -160,5 +161,5 @@ fn one_feed_decodes_each_keyspace_by_its_own_types_even_if_its_name_is_used_agai
 
     assert!(first.changes_in(&new).unwrap().is_empty());
     assert!(dropped.changes_in(&old).unwrap().is_empty());
-    assert!(last.changes_in(&old).unwrap().is_empty());
+    assert!(matches!(last.changes_in(&old), Err(strandline::Error::KeyspaceDropped { .. })));
 }

@@ -105,6 +105,12 @@ impl Watermark {
     }
 }
 
+/// Returns whether the watermark in `dir` shows that a log there has had durable records.
+#[doc(hidden)]
+pub fn has_had_records(disk: &dyn Disk, dir: &Path) -> Result<bool> {
+    Ok(Watermark::read(disk, dir)?.is_some_and(|watermark| watermark.durable > Lsn(0)))
+}
+
 /// The error for a log that was durable up to `durable`, but whose groups end at `offset` in the
 /// segment `path`, before the LSN `end`.
 pub(crate) fn lost_tail(path: &Path, offset: u64, end: Lsn, durable: Lsn) -> Error {

@@ -105,7 +105,7 @@ impl Target {
             None if url.starts_with('~') => {
                 "only a shell expands ~, so write the whole path, or start it with ./"
             }
-            None if is_mistyped_url(url) => {
+            None if strandline_disk::check_local_path(Path::new(url)).is_err() => {
                 "write s3://BUCKET/PREFIX, or start it with ./ if it is a directory"
             }
             None if !url.is_empty() => return Ok(()),
@@ -263,18 +263,6 @@ impl Target {
     pub(crate) fn sync(&self, dir: &str) -> Result<()> {
         self.objects.sync(&self.key(dir)).map_err(self.failed("sync", dir))
     }
-}
-
-/// Returns whether a relative path starts like a URL or like a path on another host. It would
-/// leave the backups on this machine. A single letter before a colon is a drive of Windows.
-fn is_mistyped_url(path: &str) -> bool {
-    let first = path.split(is_separator).next().unwrap_or_default();
-    let is_scheme =
-        |word: &str| word.len() > 1 && word.bytes().all(|one| one.is_ascii_alphanumeric());
-    let has_colon = first.split_once(':').is_some_and(|(before, after)| {
-        is_scheme(before) || before.contains('@') || before.len() > 1 && after.is_empty()
-    });
-    has_colon || path.starts_with("s3//")
 }
 
 /// Converts the length of an object, and rejects one that no backup can have written.

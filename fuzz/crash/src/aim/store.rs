@@ -83,7 +83,8 @@ impl ExpectedStore {
         let db = TestDisk::new(Arc::clone(disk)).open_with(path, &options(&self.setup))?;
 
         // `true` allows the store to lack commits that the model does not know to be durable.
-        self.model.recover(db.position().0, &State::of(&db, self.setup.has_types)?, true)?;
+        let commits = db.index_of(db.position()).expect("a store knows its own position");
+        self.model.recover(commits, &State::of(&db, self.setup.has_types)?, true)?;
         Ok(db)
     }
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use strandline_backup::{Election, RESTORED_FILE, Source};
 use strandline_disk::replace_file;
-use strandline_engine::{Engine, Index, StateMachine};
+use strandline_engine::{Engine, Epochs, Index, StateMachine};
 use strandline_replication::group::GroupMachine;
 use strandline_replication::{SEED_TERM_GAP, saved_term_at};
 
@@ -99,6 +99,24 @@ pub fn archiver(
     target: &Target,
     login: Box<dyn Fn() -> Option<Login> + Send>,
 ) -> Result<Archiver> {
+    archiver_with(node, group, dir, program, target, login, Box::new(Epochs::default))
+}
+
+/// Like [`archiver`], for a group whose users know its entries by the positions in `epochs`.
+///
+/// # Errors
+///
+/// The same as [`archiver`].
+#[doc(hidden)]
+pub fn archiver_with(
+    node: Option<&Node>,
+    group: &GroupHandle,
+    dir: &Path,
+    program: &'static str,
+    target: &Target,
+    login: Box<dyn Fn() -> Option<Login> + Send>,
+    epochs: Box<dyn Fn() -> Epochs + Send>,
+) -> Result<Archiver> {
     if group.is_witness() {
         return Err(Error::Unavailable("this node is a witness and holds no data".into()));
     }
@@ -108,7 +126,7 @@ pub fn archiver(
         None => None,
     };
     let archive = target.archive_of(disk::open_plain(dir)?, dir, cluster, group.id())?;
-    let source = GroupSource { node: node.cloned(), group: group.clone(), program, login };
+    let source = GroupSource { node: node.cloned(), group: group.clone(), program, login, epochs };
     Ok(Archiver::new(source, archive))
 }
 
@@ -118,6 +136,7 @@ struct GroupSource {
     group: GroupHandle,
     program: &'static str,
     login: Box<dyn Fn() -> Option<Login> + Send>,
+    epochs: Box<dyn Fn() -> Epochs + Send>,
 }
 
 impl Source for GroupSource {
@@ -127,6 +146,10 @@ impl Source for GroupSource {
 
     fn program(&self) -> &str {
         self.program
+    }
+
+    fn epochs(&self) -> Epochs {
+        (self.epochs)()
     }
 
     fn details(&self) -> serde_json::Value {

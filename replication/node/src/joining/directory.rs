@@ -29,7 +29,7 @@ use std::sync::Arc;
 
 use strandline_backup::RESTORED_FILE;
 use strandline_disk::{Disk, Lock, remove_durably, replace_file};
-use strandline_engine::{Engine, check_node_directory, refuse_empty_path, with_reserve};
+use strandline_engine::{Engine, check_node_directory, check_path, with_reserve};
 use strandline_replication::cluster::joining::Part;
 use strandline_replication::cluster::{
     ClusterMap, ClusterVersion, ControlConfig, Controller, DEFAULT_DATABASE, Database, DirectoryId,
@@ -70,7 +70,7 @@ pub(super) struct Contents {
 impl Directory {
     /// Creates the directory if necessary, and refuses one that must not be used.
     pub(super) fn open(path: &Path) -> Result<Directory> {
-        refuse_empty_path(path)?;
+        check_path(path)?;
         // Groups are opened later, when the working directory may be another.
         let path = std::path::absolute(path).map_err(Error::System)?;
         let disk = disk::open_plain(&path).map_err(storage)?;

@@ -54,6 +54,9 @@ pub trait Application: Send {
         Box::new(|_| false)
     }
 
+    /// Sees every committed entry before it is applied, including those of Raft itself.
+    fn observe(&mut self, _entry: &Entry<'_>) {}
+
     /// Executes one committed command. Reads and writes go through `changes` and take effect
     /// atomically.
     ///
@@ -269,6 +272,7 @@ impl StateMachine for GroupMachine {
         if self.matcher.term() != entry.header.term {
             self.new_term = Some(entry.header.term);
         }
+        self.inner.observe(entry);
         self.matcher.begin(entry.index, &entry.header);
         // The engine or the replica executes these kinds, and they have no reply.
         if entry.header.kind < EntryKind::COMMAND {

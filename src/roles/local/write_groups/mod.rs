@@ -99,7 +99,7 @@ impl WriteGroups {
         match outcome {
             Outcome::HandedBack => writer.finish(writer.append(write)?),
             Outcome::Appended(index) => writer.finish(Appended::Local(index, write)),
-            Outcome::Committed(index) => Ok(Position(index.0)),
+            Outcome::Committed(index) => Ok(writer.local_position(index)),
         }
     }
 

@@ -82,7 +82,7 @@ fn each_write_of_a_group_is_a_commit_of_its_own_and_survives_a_crash() {
         let db = open(&disk, durability);
         let commits = [put(&db, &db, "a"), transaction(&db, "x", "b"), put(&db, &db, "c")];
         let positions = in_one_group(&db, commits, || ()).map(Result::unwrap);
-        assert_eq!(positions, [1, 2, 3].map(Position));
+        assert_eq!(positions, [1, 2, 3].map(|index| db.position_of(index)));
         assert_eq!(keys(&db), ["a", "b", "c"]);
 
         if durability == Durability::Disk {
@@ -231,7 +231,7 @@ fn writes_that_wait_for_a_key_lock_delay_no_other_write() {
     let free = put(&db, &db, "free");
     let last = Box::new(move || free().inspect(|_| drop(key_lock)));
     let positions = in_one_group(&db, [put(&db, &db, "claimed"), last], || ());
-    assert_eq!(positions.map(Result::unwrap), [2, 1].map(Position));
+    assert_eq!(positions.map(Result::unwrap), [2, 1].map(|index| db.position_of(index)));
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn many_threads_lose_no_update_and_get_distinct_positions() {
         threads.map(|thread| thread.join().unwrap()).concat()
     });
     positions.sort_unstable();
-    assert!(positions.into_iter().eq((1..=THREADS * ROUNDS).map(|n| Position(n as u64))));
+    assert!(positions.into_iter().eq((1..=THREADS * ROUNDS).map(|n| db.position_of(n as u64))));
     assert_eq!(db.iter().map(|pair| pair.unwrap().1.len()).sum::<usize>(), THREADS * ROUNDS);
 }
 

@@ -327,7 +327,7 @@ mod tests {
 
     /// The outcome of an attempt with one request.
     fn completion(token: u64, end: &Result<Outcome, Failure>) -> Completion {
-        let reply = |outcome| Reply { outcome, index: Index(token), detail: Vec::new() }.encode();
+        let reply = |outcome| Reply::plain(outcome, Index(token)).encode();
         Completion {
             tag: Tag { sequence: token, ..Tag::default() },
             replies: end.clone().map(reply).unwrap_or_default(),

@@ -151,11 +151,11 @@ impl Sessions {
         self.ordered.encode(out);
     }
 
-    pub(super) fn decode(bytes: &[u8], has_ordered: bool) -> Result<Self> {
+    pub(super) fn decode(input: &mut Input<'_>, has_ordered: bool) -> Result<Self> {
         let mut sessions = Self::new();
-        let rest = sessions.bitmap.restore(bytes)?;
+        input.0 = sessions.bitmap.restore(input.0)?;
         if has_ordered {
-            sessions.ordered = OrderedSessions::decode(&mut Input(rest))?;
+            sessions.ordered = OrderedSessions::decode(input)?;
         }
         Ok(sessions)
     }
