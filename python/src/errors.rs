@@ -16,6 +16,7 @@ const REMEDIES: &[(&str, &str)] = &[
     ("`Node::recover`", "`db.recover`"),
     ("`Options::backups`", "`backups`"),
     ("as in `tx.put`", "as in `tx.put` or `tx[key] = value`"),
+    ("a transaction on this thread", "the transaction that has started this task"),
     (
         "inside a transaction or a command",
         "inside a transaction, or in a task that the transaction has started",
@@ -106,12 +107,14 @@ fn of_store(error: &Error) -> PyErr {
             return PyValueError::new_err(message(error));
         }
         Error::NotFound { .. } => return PyFileNotFoundError::new_err(message(error)),
-        Error::NestedTransaction => "NestedTransactionError",
+        Error::NestedTransaction | Error::UncommittedRead => "NestedTransactionError",
+        Error::WouldRemoveTtl { .. } => "TtlError",
         Error::ChangesTrimmed { .. } => "ChangesTrimmedError",
         Error::NotErased(_) => "NotErasedError",
         Error::Conflict => "ConflictError",
         Error::Cancelled => "CompactionCancelledError",
         Error::Closed
+        | Error::RolledBack
         | Error::KeyspaceDropped { .. }
         | Error::KeyspaceReplaced { .. }
         | Error::Removed { .. } => "ClosedError",

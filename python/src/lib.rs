@@ -28,7 +28,8 @@ mod store;
 mod testing;
 mod waiting;
 
-#[pyo3::pymodule]
+// A free-threaded Python turns its GIL on for this module, because the second rule needs it.
+#[pyo3::pymodule(gil_used = true)]
 mod _native {
     use pyo3::prelude::*;
 

@@ -10,6 +10,8 @@ Keys and values are bytes, unless a keyspace has other types. A `bytearray` or `
 All objects can be shared between threads, whose writes share fsyncs. `strandline.aio` has the calls for `asyncio`.
 """
 
+import sys
+
 from ._backups import Archiver, Backup, Backups, BackupSchedule, Pruned, Verified, restore
 from ._cluster import Node, Recovery, Status
 from ._db import Db, KeyspaceOptions, metrics, open, temporary
@@ -34,10 +36,15 @@ from .errors import (
     NotErasedError,
     ReadOnlyError,
     StorageError,
+    TtlError,
     UnavailableError,
     UncommittedWarning,
     UnknownOutcomeError,
 )
+
+# A free-threaded Python has just turned its GIL on for the native part, unless it was told not to.
+if not getattr(sys, "_is_gil_enabled", lambda: True)():
+    raise ImportError("strandline needs the global interpreter lock; start Python without PYTHON_GIL=0 or -X gil=0")
 
 __all__ = [
     "JSON",
@@ -86,6 +93,7 @@ __all__ = [
     "Status",
     "StorageError",
     "Transaction",
+    "TtlError",
     "UnavailableError",
     "UncommittedWarning",
     "UnknownOutcomeError",

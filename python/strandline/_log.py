@@ -8,7 +8,7 @@ import logging
 import os
 import threading
 
-from . import _native
+from . import _green, _native
 
 _logger = logging.getLogger("strandline")
 _logger.addHandler(logging.NullHandler())
@@ -22,6 +22,9 @@ _turn = threading.Lock()
 
 # The longest that the end of the program waits for a handler, in seconds.
 _EXIT_TIMEOUT = 5
+
+# How often a greenlet looks for records, in seconds.
+_GREEN_INTERVAL = 0.1
 
 
 def _handle_records() -> None:
@@ -38,7 +41,13 @@ def _handle_records() -> None:
 
 
 def _forward() -> None:
-    while _native.wait_for_log():
+    # Under gevent or eventlet the thread is a greenlet, as the locks of the handlers require, and must not block.
+    is_green = _green.is_green_thread()
+    while True:
+        if is_green:
+            _green.doze(_GREEN_INTERVAL)
+        elif not _native.wait_for_log():
+            return
         # A filter or handler that raises must not end the log.
         with _turn, contextlib.suppress(Exception):
             _handle_records()

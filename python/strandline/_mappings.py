@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 
 from . import _native, _pickling
 from ._feeds import Feed
@@ -183,7 +183,20 @@ class _Atomic(_native.Handle[K, V], ProcessLocal):
         return self._position()
 
 
-class Batch(_native.Batch[K, V], _Atomic[K, V]):
+class WithoutClear:
+    """Explains why a batch has no `clear`, which forgets its writes in other stores, but would empty a mapping."""
+
+    __slots__ = ()
+
+    @property
+    def clear(self) -> NoReturn:
+        raise AttributeError(
+            "a batch has no `clear`: to drop its writes, raise an exception in its block; "
+            "to delete all keys of the keyspace, call `delete_range()`"
+        )
+
+
+class Batch(_native.Batch[K, V], _Atomic[K, V], WithoutClear):
     """Writes that take effect atomically, at the end of a `with` block."""
 
     __slots__ = ()
@@ -194,10 +207,18 @@ class Batch(_native.Batch[K, V], _Atomic[K, V]):
         return Batch(self._on(keyspace))
 
 
-class Savepoints(_native.Handle[K, V]):
+class TransactionCalls(_native.Handle[K, V]):
     """The calls that blocking and async transactions have in common."""
 
     __slots__ = ()
+
+    def put_keeping_ttl(self, key: K, value: V) -> None:
+        """Sets `key` to `value`, and keeps the time at which it expires. This reads the key."""
+        self._replace(key, value, True)
+
+    def put_without_ttl(self, key: K, value: V) -> None:
+        """Sets `key` to `value`, and removes any time to live, even if the transaction has read the key."""
+        self._replace(key, value, False)
 
     def set_savepoint(self) -> None:
         """Marks the writes so far, in all keyspaces. Savepoints form a stack."""
@@ -216,11 +237,12 @@ class Savepoints(_native.Handle[K, V]):
         return self._now()
 
 
-class Transaction(_native.Writer[K, V], _Reads[K, V], _Atomic[K, V], Savepoints[K, V], MutableMapping[K, V]):
+class Transaction(_native.Writer[K, V], _Reads[K, V], _Atomic[K, V], TransactionCalls[K, V], MutableMapping[K, V]):
     """A serializable transaction. The end of its `with` block may raise `ConflictError`.
 
-    Within the block, a read of the store is a read of the transaction, and a write to the store raises
+    Within the block, reads of the store and of new snapshots count for the transaction, and a write to the store raises
     `NestedTransactionError`. That also holds for the tasks and `to_thread` calls that the block starts, until it ends.
+    They can read the keys that the transaction has written only through the transaction.
     """
 
     __slots__ = ()

@@ -166,15 +166,12 @@ class _Atomic(_native.Calls[K, V], _mappings.ProcessLocal):
     def delete_prefix(self, prefix: _Prefix[K]) -> None:
         self._writes.delete_prefix(prefix)
 
-    def clear(self) -> None:
-        self._writes.clear()
-
     def position(self) -> int:
         """After the `async with` block, or after `transact`, returns the position of its commit."""
         return self._position()
 
 
-class Batch(_Atomic[K, V]):
+class Batch(_Atomic[K, V], _mappings.WithoutClear):
     """Writes that take effect atomically, at the end of an `async with` block."""
 
     def __delitem__(self, key: K) -> None:
@@ -186,12 +183,17 @@ class Batch(_Atomic[K, V]):
         return Batch(self._on(keyspace))
 
 
-class Transaction(_Atomic[K, V], _Reads[K, V], _mappings.Savepoints[K, V]):
+class Transaction(_Atomic[K, V], _Reads[K, V], _mappings.TransactionCalls[K, V]):
     """A serializable transaction. Its reads are awaited. The end of its block may raise `ConflictError`.
 
-    Within the block, a read of the store is a read of the transaction, and a write to the store raises
+    Within the block, reads of the store and of new snapshots count for the transaction, and a write to the store raises
     `NestedTransactionError`. That also holds for the tasks and `to_thread` calls that the block starts, until it ends.
+    They can read the keys that the transaction has written only through the transaction.
     """
+
+    def clear(self) -> None:
+        """Deletes all keys of the keyspace, without reading them."""
+        self.delete_range()
 
     def on(self, keyspace: Keyspace[_K, _V]) -> Transaction[_K, _V]:
         """Returns the part of this transaction that concerns another keyspace."""

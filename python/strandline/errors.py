@@ -15,13 +15,19 @@ class ConflictError(Error):
 class NestedTransactionError(Error):
     """The block or function of a transaction has written to its store directly, or has begun another transaction.
 
-    A task that the block has started counts as a part of it, until the block ends.
+    A task that the block has started counts as a part of it, until the block ends. It also gets this error if it
+    reads a key that the transaction has written, other than through the transaction.
     """
+
+
+class TtlError(Error, ValueError):
+    """A transaction has put a key without a `ttl` after reading it with one. Use `put_keeping_ttl` or
+    `put_without_ttl`."""
 
 
 class ClosedError(Error, ValueError):
     """The store is closed, the keyspace was dropped or swapped, the node was removed, or the batch or transaction has
-    ended."""
+    ended. An iterator also raises it once the writes that it includes have been rolled back."""
 
 
 class ForkedError(Error):

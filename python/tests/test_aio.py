@@ -128,12 +128,25 @@ class Local(Case):
             async with db.transaction() as tx:
                 tx[b"own"] = b""
                 yield await look()
-                yield await asyncio.create_task(look())
+                with self.assertRaisesRegex(strandline.NestedTransactionError, "tx.get"):
+                    await asyncio.create_task(look())
+                yield await look()
 
         async for is_covered_inside in steps():
             self.assertEqual([is_covered_inside, await look()], [True, False])
             await db.put(b"beside", b"")
         self.assertTrue(await look())
+
+    @with_store
+    async def test_a_read_that_is_awaited_after_a_rollback_fails(self, db: aio.Db) -> None:
+        with self.assertRaises(KeyError):
+            async with db.transaction() as tx:
+                tx[b"own"] = b""
+                reads = [tx.get(b"own"), db.multi_get([b"own"]), anext(tx.keys())]
+                raise KeyError
+        for read in reads:
+            with self.assertRaisesRegex(strandline.ClosedError, "rolled back"):
+                await read
 
     @with_store
     async def test_a_snapshot_may_be_stale(self, db: aio.Db) -> None:

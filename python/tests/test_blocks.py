@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import copy
 import gc
 import socket
@@ -15,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import strandline
+from strandline import aio
 
 
 def on_other_thread(call: Callable[..., object], *arguments: object) -> None:
@@ -52,6 +54,9 @@ class Local(unittest.TestCase):
             lambda orders: len(list(orders.range())),
             len,
             bool,
+            lambda orders: b"1" in orders.snapshot(),
+            lambda orders: bool(orders.snapshot(max_age=60)),
+            lambda orders: contextvars.copy_context().run(len, orders),
         ]
         for read in reads:
             self.orders.clear()
@@ -109,11 +114,11 @@ class Local(unittest.TestCase):
                 during.set()
                 self.assertEqual(await unrelated, [False, None])
 
-                self.assertTrue(await asyncio.create_task(look(during)))
-                self.assertTrue(await asyncio.to_thread(self.db.__contains__, b"own"))
-                for started in (asyncio.create_task(write(during, b"no")), asyncio.to_thread(self.db.put, b"no", b"")):
+                self.assertIn(b"own", self.db)
+                self.assertFalse(await asyncio.to_thread(lambda: b"own" in self.db.snapshot()))
+                for call in (look(during), write(during, b"no"), asyncio.to_thread(self.db.get, b"own")):
                     with self.assertRaises(strandline.NestedTransactionError):
-                        await started
+                        await asyncio.create_task(call)
                 outliving = asyncio.create_task(write(after, b"outliving"))
             after.set()
             await outliving
@@ -180,6 +185,59 @@ class Local(unittest.TestCase):
         with manager():
             self.assertIn(b"own", db)
             self.assertRaises(strandline.NestedTransactionError, db.put, b"key", b"")
+
+    def test_a_generator_is_covered_in_any_context_that_resumes_it(self) -> None:
+        db = self.db
+
+        def write() -> None:
+            self.assertIn(b"own", db)
+            self.assertRaises(strandline.NestedTransactionError, db.put, b"key", b"")
+
+        def steps() -> Iterator[None]:
+            with db.transaction() as tx:
+                tx[b"own"] = b""
+                yield
+                write()
+                raise KeyError
+
+        running = steps()
+        on_other_thread(next, running)
+        self.assertRaises(KeyError, on_other_thread, next, running)
+
+        manager = contextlib.contextmanager(steps)()
+        contextvars.Context().run(manager.__enter__)
+        self.assertRaises(KeyError, contextvars.Context().run, manager.__exit__, None, None, None)
+        self.assertEqual(list(db), [])
+
+    def test_an_iterator_fails_once_its_writes_are_rolled_back(self) -> None:
+        with self.assertRaises(KeyError), self.db.transaction() as tx:
+            tx[b"key"] = b""
+            steps = [iter(tx).__next__, self.db.range().__next__, tx.cursor().next]
+            raise KeyError
+        for step in steps:
+            self.assertRaisesRegex(strandline.ClosedError, "rolled back", step)
+
+        with self.db.transaction() as tx:
+            tx[b"key"] = b""
+            committed = iter(tx)
+        self.assertEqual(list(committed), [b"key"])
+
+    def test_a_transaction_says_what_becomes_of_a_time_to_live_that_it_has_read(self) -> None:
+        visits = self.db.keyspace("visits", keys=str, values=int, expiring=True)
+        visits.put("ada", 0, ttl=3600)
+        expiry = visits.expires_at("ada")
+        with visits.transaction() as tx:
+            with self.assertRaisesRegex(strandline.TtlError, "put_keeping_ttl.*put_without_ttl"):
+                tx["ada"] += 1
+            tx.put_keeping_ttl("ada", tx["ada"] + 1)
+        self.assertEqual((visits["ada"], visits.expires_at("ada")), (1, expiry))
+
+        visits.transact(lambda tx: tx.put_without_ttl("ada", tx["ada"] + 1))
+        self.assertEqual((visits["ada"], visits.expires_at("ada")), (2, None))
+
+    def test_a_batch_cannot_be_cleared(self) -> None:
+        for batch in (self.db.batch(), self.db.ingest(), aio.Db(self.db).batch()):
+            self.assertRaisesRegex(AttributeError, "delete_range", getattr, batch, "clear")
 
     def test_only_the_outermost_block_commits(self) -> None:
         def write(unit: strandline.Batch | strandline.Transaction) -> None:

@@ -188,6 +188,23 @@ class Fork(Case):
         cached = db.statistics()["cache_bytes"]
         self.in_child(lambda: self.assertLess(db.statistics()["cache_bytes"], cached // 2))
 
+    @unittest.skipUnless(sys.platform == "linux", "it reads /proc")
+    def test_a_child_holds_no_file_or_socket_of_a_cluster(self) -> None:
+        def held() -> set[str]:
+            links = (pathlib.Path("/proc/self/fd", name) for name in os.listdir("/proc/self/fd"))
+            return {os.readlink(link) for link in links if link.exists()}
+
+        before = held()
+        for db in self.cluster():
+            db[b"key"] = b""
+            db.compact_range()
+            self.assertIn(b"key", db)
+
+        # The runtimes wake themselves through pairs of local sockets, which hold nothing.
+        local = {f"socket:[{line.split()[6]}]" for line in pathlib.Path("/proc/net/unix").read_text().splitlines()}
+        harmless = before | local | {os.devnull}
+        self.in_child(lambda: self.assertEqual([one for one in held() - harmless if "anon_inode" not in one], []))
+
     def test_a_child_reads_neither_a_replica_nor_another_store_in_the_same_place(self) -> None:
         replica = self.open(replicated=lone_node())
         self.in_child(lambda: self.assertRaisesRegex(strandline.ForkedError, "stale=True", replica.get, b"key"))

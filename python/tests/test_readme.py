@@ -1,5 +1,6 @@
 """Runs each Python example of the documents as a program of its own, in an empty directory."""
 
+import importlib.util
 import pathlib
 import re
 import shutil
@@ -26,6 +27,8 @@ class Readme(unittest.TestCase):
 
             for number, code in enumerate(examples, 1):
                 with self.subTest(page=page, example=number), tempfile.TemporaryDirectory() as directory:
+                    if "import fastapi" in code and not importlib.util.find_spec("fastapi"):
+                        self.skipTest("the example needs FastAPI")
                     pathlib.Path(directory, "example.py").write_text(code, encoding="utf-8")
                     done = run("example.py", directory)
                     self.assertEqual(done.returncode, 0, f"{code}\n{done.stderr}")

@@ -241,7 +241,7 @@ class Store(Case):
 
         feed = db.changes(db.position())
         with db.ingest() as ingestion:
-            ingestion.clear()
+            ingestion.delete_range()
             for key in (b"b", b"a", b"c"):
                 ingestion[key] = bytes(1 << 20)
             del ingestion[b"c"]

@@ -11,7 +11,7 @@ use pyo3::prelude::*;
 use strandline::{AsyncIter, Batch, Error, Keyspace, Readable, Snapshot, Transaction, Value, View};
 use strandline_disk::platform::fork;
 
-use super::blocks;
+use super::blocks::{self, Cover};
 use super::unit::{Edit, Unit, Writes};
 use crate::codec::{Codec, Range};
 use crate::errors::{Failure, Result};
@@ -122,16 +122,21 @@ impl Access {
         }
     }
 
-    /// Returns the keyspace and the source of a read. Within the block of a transaction, a read of
-    /// the store is a read of that transaction.
+    /// Returns the keyspace and the source of a read. A read of the store counts for the
+    /// transaction that [covers](blocks) it.
     #[inline]
     fn for_read(&self, py: Python<'_>) -> Result<(Arc<Keyspace>, Cow<'_, Source>)> {
         match &self.source {
             Source::Latest => {
-                let Some(unit) = blocks::covering(py, self.store())? else {
+                let Some(Cover { unit, is_own }) = blocks::covering(py, self.store())? else {
                     return Ok((self.space.reader(py)?, Cow::Borrowed(&self.source)));
                 };
-                return Ok((self.space.keyspace(py)?, Cow::Owned(Source::Unit(unit))));
+                let source = if is_own {
+                    Source::Unit(unit)
+                } else {
+                    Source::of(unit.transaction(|tx| tx.bystander(true))?)
+                };
+                return Ok((self.space.keyspace(py)?, Cow::Owned(source)));
             }
             Source::Snapshot(_, forks) if *forks == fork::count() => {}
             Source::Snapshot(..) => return Err(Error::Forked.into()),
@@ -185,13 +190,26 @@ impl Access {
         Ok(batch)
     }
 
+    /// Returns the snapshot whose reads count for the transaction that covers the caller, if any.
+    pub(super) fn covered_snapshot(&self, py: Python<'_>) -> Result<Option<Snapshot>> {
+        let cover = blocks::covering(py, self.store())?;
+        cover.map(|cover| cover.unit.transaction(|tx| tx.bystander(false))).transpose()
+    }
+
     pub(super) fn snapshot(
         &self,
         py: Python<'_>,
     ) -> Result<impl Future<Output = Result<Self>> + Send + use<>> {
         let db = self.store().reader(py)?;
         let space = Arc::clone(&self.space);
-        Ok(async move { Ok(Self { space, source: Source::of(db.snapshot_async().await) }) })
+        let covered = self.covered_snapshot(py)?;
+        Ok(async move {
+            let snapshot = match covered {
+                Some(snapshot) => snapshot,
+                None => db.snapshot_async().await,
+            };
+            Ok(Self { space, source: Source::of(snapshot) })
+        })
     }
 
     /// `syncs` overrides the store's durability.

@@ -292,11 +292,6 @@ macro_rules! with_writes {
                 let access = Self::access(this);
                 write(this.py(), access, Edit::DeleteRange(access.codec().prefix(prefix)?))
             }
-
-            /// Deletes all keys, without reading them.
-            fn clear(this: &Bound<'_, Self>) -> Result<()> {
-                Self::delete_range(this, None, None)
-            }
         }
     };
 }
@@ -325,6 +320,11 @@ with_writes! {
             let access = Self::access(this);
             let has_existed = remove(this.py(), access, &access.codec().key(key)?)?;
             if has_existed { Ok(()) } else { Err(missing(key).into()) }
+        }
+
+        /// Deletes all keys, without reading them.
+        fn clear(this: &Bound<'_, Self>) -> Result<()> {
+            Self::delete_range(this, None, None)
         }
 
         /// Passes each attempt to `body` as an instance of `class`. `check` gets `body` and its

@@ -124,7 +124,10 @@ impl Handle {
 
     fn _stale_snapshot(&self, py: Python<'_>, max_age: Seconds) -> Result<Self> {
         let Some(group) = self.0.store().reader(py)?.group() else { return self._snapshot(py) };
-        let snapshot = self.0.store().call(py, move || group.stale_snapshot(max_age.0))?;
+        let snapshot = match self.0.covered_snapshot(py)? {
+            Some(snapshot) => snapshot,
+            None => self.0.store().call(py, move || group.stale_snapshot(max_age.0))?,
+        };
         Ok(Self(self.0.with(Source::of(snapshot))))
     }
 
@@ -173,6 +176,18 @@ impl Handle {
 
     fn _now(&self) -> Result<f64> {
         self.0.unit()?.transaction(|tx| Ok(timestamp(tx.now())))
+    }
+
+    fn _replace(
+        &self,
+        key: &Bound<'_, PyAny>,
+        value: &Bound<'_, PyAny>,
+        keeps_ttl: bool,
+    ) -> Result<()> {
+        self.0.store().check_own()?;
+        let keyspace = self.0.space.keyspace(key.py())?;
+        let codec = self.0.codec();
+        self.0.unit()?.replace(&keyspace, [&codec.key(key)?, &codec.value(value)?], keeps_ttl)
     }
 
     fn _set_savepoint(&self) -> Result<()> {

@@ -7,8 +7,9 @@
 //! - A thread that [may block](crate::store::Shared::may_block) calls it without the GIL, and takes
 //!   that back for each attempt. If the store syncs, it starts in this way, because the commit has
 //!   to wait anyway.
-//! - An `asyncio` task must not block, and a thread whose commit may take long must notice Ctrl-C.
-//!   Another thread calls it for them, and lends them the transaction of each attempt.
+//! - An `asyncio` task or a greenlet must not block, and a thread whose commit may take long must
+//!   notice Ctrl-C. Another thread calls it for them, and lends them the transaction of each
+//!   attempt.
 
 use std::sync::{Arc, Mutex, Weak};
 
@@ -23,7 +24,7 @@ use super::blocks;
 use super::handle::Handle;
 use super::unit::{Loan, Unit, Writes};
 use crate::errors::{Failure, Result};
-use crate::waiting::{Call, End, wait};
+use crate::waiting::{Call, End, has_greenlets, wait};
 
 /// How often an unsynced transaction runs with the GIL. The usual cause of its conflict is that
 /// Python has switched threads in its function, and the next switch is then milliseconds away.
@@ -36,12 +37,13 @@ pub(super) fn transact<T: Send>(
     body: impl Fn(Python<'_>, Access) -> Result<T> + Sync,
 ) -> Result<T> {
     // Within a transaction of any store, this one could wait for a key lock of its own thread.
-    if blocks::running_body().is_some() {
-        return Err(Error::NestedTransaction.into());
-    }
+    blocks::check_outside_functions(py)?;
     let store = access.store();
     let origin = &store.origin;
-    let may_block = || !origin.is_replica && store.may_block(py);
+
+    // The library and PyO3 keep the state of a call in its thread, which greenlets would mix up.
+    let keeps_thread = || origin.is_simulated || !has_greenlets(py);
+    let may_block = || !origin.is_replica && keeps_thread() && store.may_block(py);
     let is_unsynced = !origin.is_replica && !origin.syncs && !origin.is_simulated;
     if !is_unsynced && may_block() {
         return in_place(py, access, body);
@@ -53,7 +55,7 @@ pub(super) fn transact<T: Send>(
             store.pace.note_write(py);
         }
         let tx = wait(py, access.transaction(py, None)?)?;
-        let (ending, output) = blocks::run_body(tx.unit()?, || body(py, tx.clone()));
+        let (ending, output) = blocks::run_body(py, tx.unit()?, || body(py, tx.clone()));
         let output = output?;
         match ending.commit(py) {
             Err(Failure::Store(Error::Conflict)) => {}
@@ -99,7 +101,7 @@ fn in_place<T: Send>(
         let with_gil = |py: Python<'_>| {
             let own = access.with_writes(Writes::Transaction(Box::new(take(&db, tx))), true);
             last = Arc::downgrade(own.unit()?);
-            let (ending, output) = blocks::run_body(own.unit()?, || body(py, own.clone()));
+            let (ending, output) = blocks::run_body(py, own.unit()?, || body(py, own.clone()));
             if ending.size > 0 {
                 access.store().pace.note_write(py);
             }
@@ -149,7 +151,7 @@ fn borrowing<T>(
         }
         let Some(tx) = next? else { return last };
 
-        let (ending, output) = blocks::run_body(tx.unit()?, || body(py, tx.clone()));
+        let (ending, output) = blocks::run_body(py, tx.unit()?, || body(py, tx.clone()));
         if is_exit(py, &output) {
             return output;
         }

@@ -17,7 +17,7 @@ use strandline_disk::sync::lock;
 
 use crate::errors::{Failure, Result};
 use crate::store::Space;
-use crate::waiting::{Call, wait};
+use crate::waiting::{Call, poll_until};
 
 /// The parts of each pair that an iterator yields.
 #[derive(Clone, Copy)]
@@ -102,7 +102,7 @@ impl Rows {
     }
 
     pub(super) fn has_next(&self, py: Python<'_>) -> Result<bool> {
-        Ok(wait(py, poll_fn(|context| self.poll_row(py, context)))?.is_some())
+        Ok(poll_until(py, |context| self.poll_row(py, context))??.is_some())
     }
 }
 
@@ -113,7 +113,7 @@ impl Rows {
     }
 
     fn __next__<'py>(&self, py: Python<'py>) -> Result<Option<Bound<'py, PyAny>>> {
-        let row = wait(py, poll_fn(|context| self.poll_row(py, context)))?;
+        let row = poll_until(py, |context| self.poll_row(py, context))??;
         row.map(|row| self.decode(py, row)).transpose()
     }
 }

@@ -145,7 +145,7 @@ struct State {
     /// The number of blocks that have been entered and not left.
     depth: usize,
     is_in_body: bool,
-    /// Set while the outermost `with` block of a transaction is open.
+    /// Set while the function or the outermost `with` block of a transaction is open.
     block: Option<Arc<Block>>,
     has_failed: bool,
     position: Option<Position>,
@@ -195,6 +195,23 @@ impl Unit {
         }
     }
 
+    /// Puts a key in a transaction, and keeps or else removes its time to live.
+    pub(super) fn replace(
+        &self,
+        keyspace: &Keyspace,
+        [key, value]: [&[u8]; 2],
+        keeps_ttl: bool,
+    ) -> Result<()> {
+        lock(&self.state).size += Edit::Put(key.into(), value.into(), None).size();
+        self.transaction(|tx| {
+            if keeps_ttl {
+                tx.put_keeping_ttl(keyspace, key, value)
+            } else {
+                tx.put_without_ttl(keyspace, key, value)
+            }
+        })
+    }
+
     /// Returns whether entering a block would begin the outermost one of a transaction.
     pub(super) fn would_begin_covering(&self) -> bool {
         self.is_transaction && lock(&self.state).depth == 0
@@ -233,10 +250,19 @@ impl Unit {
     }
 
     /// Enters the outermost block for the function of `transact`. No `with` statement can end it.
-    pub(super) fn begin_body(&self) {
+    pub(super) fn begin_body(&self, block: Arc<Block>) {
         let mut state = lock(&self.state);
         state.depth += 1;
         state.is_in_body = true;
+        state.block = Some(block);
+    }
+
+    pub(super) fn is_in_body(&self) -> bool {
+        lock(&self.state).is_in_body
+    }
+
+    pub(super) fn take_block(&self) -> Option<Arc<Block>> {
+        lock(&self.state).block.take()
     }
 
     /// A block that the function has left open, as in a generator, counts as one that has raised.

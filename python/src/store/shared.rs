@@ -22,7 +22,7 @@ use super::pace::Pace;
 use crate::codec::Codec;
 use crate::errors::{Failure, Result};
 use crate::waiting::{
-    handles_signals, in_order, in_thread, interruptibly, wait, wait_for_interrupted,
+    handles_signals, in_order, in_thread, interruptibly, may_have_hub, wait, wait_for_interrupted,
 };
 
 /// The most transactions of a store that are retried on threads of their own at once.
@@ -107,7 +107,7 @@ pub(crate) struct Shared {
     forks: u64,
     /// Tells a child of `fork` whether the directory still holds this store.
     timeline: Option<u64>,
-    /// Each open `with` block of a transaction holds a clone. Without any, calls need not look.
+    /// Each open block of a transaction holds a clone. Without any, calls need not look.
     pub open_blocks: Arc<()>,
     pub pace: Pace,
     /// Receives the outcome of a closing that Ctrl-C has interrupted.
@@ -214,7 +214,11 @@ impl Shared {
 
     /// Returns whether a write may wait on the caller's thread, where Ctrl-C cannot end it. It may
     /// if Ctrl-C does not reach that thread anyway, or if the write should be quick. See [`Pace`].
+    /// It never may among greenlets, because one of them could hold the key lock that it waits for.
     pub(crate) fn may_block(&self, py: Python<'_>) -> bool {
+        if !self.origin.is_simulated && may_have_hub(py) {
+            return false;
+        }
         if !self.origin.is_on_disk() || !handles_signals(py) {
             return true;
         }

@@ -4,7 +4,7 @@
 //! handlers only when native code returns or asks it to, so the thread sleeps in short intervals.
 
 use std::cell::Cell;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use pyo3::prelude::*;
 
+use super::green::{Sleeper, may_have_hub, off_stack};
 use crate::errors::Result;
 
 /// How often a waiting thread lets Python handle its signals.
@@ -69,18 +70,60 @@ impl Parker {
     }
 }
 
-/// Returns the output of `future`. If a signal handler raises an exception, the future is dropped.
+/// Calls `poll` until it is ready, or for at most `timeout`. No other thread may point into what it
+/// keeps on the stack; see [`off_stack`].
 #[inline]
-pub(crate) fn block_on<T>(py: Python<'_>, future: impl Future<Output = T>) -> PyResult<T> {
-    let mut future = pin!(future);
+fn poll_within<T>(
+    py: Python<'_>,
+    timeout: Option<Duration>,
+    mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
+) -> PyResult<Option<T>> {
+    let limit = timeout.map(|timeout| (Instant::now(), timeout));
     Parker::with(|parker| {
+        let mut sleeper: Option<Sleeper<'_>> = None;
         loop {
-            match future.as_mut().poll(&mut Context::from_waker(&parker.waker)) {
-                Poll::Ready(output) => return Ok(output),
-                Poll::Pending => parker.pause(py, SIGNAL_INTERVAL)?,
+            let waker = sleeper.as_ref().map_or(&parker.waker, |sleeper| &sleeper.waker);
+            if let Poll::Ready(output) = poll(&mut Context::from_waker(waker)) {
+                return Ok(Some(output));
+            }
+
+            let left = limit.map(|(began, timeout)| timeout.saturating_sub(began.elapsed()));
+            if left == Some(Duration::ZERO) {
+                return Ok(None);
+            }
+            if let Some(sleeper) = &sleeper {
+                sleeper.pause(left)?;
+                continue;
+            }
+
+            // A new sleeper must poll before it pauses, so that the future gets its waker.
+            sleeper = Sleeper::new(py)?;
+            if sleeper.is_none() {
+                parker.pause(py, left.map_or(SIGNAL_INTERVAL, |left| left.min(SIGNAL_INTERVAL)))?;
             }
         }
     })
+}
+
+/// Like [`poll_within`], without a timeout.
+#[inline]
+pub(crate) fn poll_until<T>(
+    py: Python<'_>,
+    poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
+) -> PyResult<T> {
+    Ok(poll_within(py, None, poll)?.expect("only a timeout ends the wait without an output"))
+}
+
+/// Returns the output of `future`. If a signal handler raises an exception, the future is dropped.
+#[inline]
+pub(crate) fn block_on<T>(py: Python<'_>, future: impl Future<Output = T>) -> PyResult<T> {
+    if may_have_hub(py) {
+        return off_stack(future, |mut future| {
+            poll_until(py, |context| future.as_mut().poll(context))
+        });
+    }
+    let mut future = pin!(future);
+    poll_until(py, |context| future.as_mut().poll(context))
 }
 
 /// Like [`block_on`], for a future that can fail itself.
@@ -95,17 +138,11 @@ pub(crate) fn wait_without_gil<T: Send>(
     timeout: Duration,
     future: impl Future<Output = Result<T>> + Send,
 ) -> Result<Option<T>> {
-    let began = Instant::now();
-    let mut future: Pin<&mut (dyn Future<Output = _> + Send)> = pin!(future);
-    Parker::with(|parker| {
-        loop {
-            let waker = &parker.waker;
-            let polled = py.detach(|| future.as_mut().poll(&mut Context::from_waker(waker)));
-            match (polled, timeout.checked_sub(began.elapsed())) {
-                (Poll::Ready(output), _) => return output.map(Some),
-                (Poll::Pending, None) => return Ok(None),
-                (Poll::Pending, Some(left)) => parker.pause(py, left.min(SIGNAL_INTERVAL))?,
-            }
-        }
-    })
+    let output = off_stack(future, |mut future| {
+        poll_within(py, Some(timeout), |context| {
+            let waker = context.waker();
+            py.detach(|| future.as_mut().poll(&mut Context::from_waker(waker)))
+        })
+    });
+    output?.transpose()
 }

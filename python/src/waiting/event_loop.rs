@@ -67,10 +67,7 @@ impl Call {
         notifier: &Notifier,
         number: u64,
     ) -> Result<Py<PyAny>> {
-        Self::poll_with(
-            this,
-            &Arc::new(Ticket { notifier: Arc::clone(&notifier.0), number }).into(),
-        )
+        Self::poll_with(this, &notifier.waker(number))
     }
 
     /// Drops the future now. The traceback of a cancelled task can keep the call alive for long.
@@ -90,6 +87,13 @@ struct Woken {
     numbers: Mutex<Vec<u64>>,
     /// Writes take turns. Wine refuses one that overlaps another, even if the loop has read all.
     socket: Mutex<TcpStream>,
+}
+
+impl Notifier {
+    /// Returns a waker that reports `number`.
+    pub(super) fn waker(&self, number: u64) -> Waker {
+        Arc::new(Ticket { notifier: Arc::clone(&self.0), number }).into()
+    }
 }
 
 #[pymethods]

@@ -14,6 +14,7 @@ use strandline_disk::platform::fork;
 use strandline_disk::sync::lock;
 
 use super::blocking::{SIGNAL_INTERVAL, block_on};
+use super::green::{self, may_have_hub};
 use crate::errors::Result;
 
 /// For how many signal intervals an interrupted call waits for its cancelled work to end.
@@ -54,6 +55,7 @@ impl Worker {
 }
 
 pub(crate) fn prepare(py: Python<'_>) -> PyResult<()> {
+    green::prepare(py)?;
     let load = || py.import("_signal")?.getattr("signal").map(Bound::unbind);
     SET_HANDLER.get_or_try_init(py, load).map(drop)
 }
@@ -77,12 +79,13 @@ pub(crate) fn handles_signals(py: Python<'_>) -> bool {
     is_main
 }
 
-/// Runs `work` without the GIL: on another thread if Ctrl-C can reach this one, and else here.
+/// Runs `work` without the GIL: on another thread if Ctrl-C or a greenlet may need this one, and
+/// else here.
 pub(crate) fn interruptibly<T: Send + 'static>(
     py: Python<'_>,
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    if handles_signals(py) { in_thread(py, work) } else { py.detach(work) }
+    if handles_signals(py) || may_have_hub(py) { in_thread(py, work) } else { py.detach(work) }
 }
 
 /// Runs `work` on another thread, which finishes it even if the call is interrupted.

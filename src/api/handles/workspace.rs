@@ -1,4 +1,4 @@
-//! What a transaction has read and written, which it shares with its iterators and its bystanders.
+//! The reads and writes of a transaction, which it shares with its iterators and its bystanders.
 //!
 //! Two rules keep uncommitted writes inside their transaction:
 //!
