@@ -21,7 +21,6 @@ use serde_json::{Value, json};
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::quoted;
 use strandline_disk::{STORE_ADMIN, remove_durably};
-use strandline_engine::GroupId;
 use strandline_wal::{Lsn, Positions, Salvage, Tail};
 
 use crate::corruption::Corruption;

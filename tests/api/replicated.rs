@@ -309,7 +309,7 @@ fn a_node_that_needs_a_snapshot_converges_while_writes_continue() {
     };
     let [first, second, third] = [1, 2, 3].map(open);
     let timeline = third.timeline().unwrap();
-    let missed = Position(third.position().0 + 10);
+    let missed = third.index_of(third.position()).unwrap() + 10;
     third.close().unwrap();
 
     let pair = |number: usize| (format!("{number:06}").into_bytes(), vec![number as u8; 16_000]);
@@ -322,7 +322,11 @@ fn a_node_that_needs_a_snapshot_converges_while_writes_continue() {
 
     // Write until both running nodes have trimmed entries that node 3 lacks, so that it needs a
     // snapshot.
-    let is_trimmed = |db: &Db| matches!(db.changes(missed), Err(Error::ChangesTrimmed { .. }));
+    let is_trimmed = |db: &Db| {
+        // The read makes the node learn the epoch of that entry.
+        db.get("key").unwrap();
+        matches!(db.changes(db.position_of(missed)), Err(Error::ChangesTrimmed { .. }))
+    };
     wait_for(|| {
         write();
         (is_trimmed(&first) && is_trimmed(&second)).then_some(())
@@ -353,7 +357,7 @@ fn a_node_that_needs_a_snapshot_converges_while_writes_continue() {
     std::fs::remove_file(staging).unwrap();
     wait_for(|| {
         write();
-        (third.position() > missed && failure().is_none()).then_some(())
+        (third.position() > first.position_of(missed) && failure().is_none()).then_some(())
     });
     for db in [&first, &second, &third] {
         await_problem(db, ProblemKind::NodeBehind, None);
