@@ -8,7 +8,7 @@ use strandline::{Db, Definition, Keyspace};
 use strandline_cli_common::error::Result;
 use strandline_cli_common::progress_bar;
 
-use super::line::{Line, Printer};
+use super::line::{Boundary, Line, Printer};
 use super::{Source, keyspace};
 
 /// The arguments of `dump`.
@@ -46,6 +46,8 @@ pub(super) fn run(args: &DumpArgs) -> Result<()> {
 fn print_all(db: &Db, all: &[Keyspace], printer: &mut Printer, bar: &ProgressBar) -> Result<()> {
     let snapshot = db.snapshot();
     let mut print = |line: Line| printer.print(&[line.to_json().as_bytes()]);
+    print(Line::of_boundary(Boundary::Start))?;
+
     for keyspace in all {
         let name = keyspace.name();
         let definition = db.definition(keyspace)?;
@@ -69,5 +71,5 @@ fn print_all(db: &Db, all: &[Keyspace], printer: &mut Printer, bar: &ProgressBar
             }
         }
     }
-    Ok(())
+    print(Line::of_boundary(Boundary::End)).map(drop)
 }

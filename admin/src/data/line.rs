@@ -1,12 +1,17 @@
 //! The lines of JSON that `dump` prints and `load` reads.
 //!
 //! ```text
+//! {"dump":"start"}
 //! {"keyspace":"sessions","definition":{"expires":true}}
 //! {"keyspace":"sessions","key":"ada","value_hex":"ff00","expires_at_ms":1800000000000}
+//! {"dump":"end"}
 //! ```
 //!
 //! A key or a value is a string if it is valid UTF-8, and otherwise hexadecimal. A definition
 //! precedes the pairs of its keyspace. Without one, a new keyspace holds plain bytes.
+//!
+//! The first and the last line reveal a dump that was cut short. They count nothing, so that users
+//! can edit the lines between them. A file from another source needs neither.
 
 use std::io::{self, BufWriter, ErrorKind, StdoutLock, Write};
 use std::time::UNIX_EPOCH;
@@ -21,6 +26,8 @@ use strandline_engine::KEYSPACE_DEFAULT_NAME;
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Line {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dump: Option<Boundary>,
     #[serde(skip_serializing_if = "Option::is_none")]
     keyspace: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -47,13 +54,26 @@ struct DefinitionFields {
     schema_hex: Option<String>,
 }
 
+/// The header or the trailer of a dump.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Boundary {
+    Start,
+    End,
+}
+
 /// The contents of a line, apart from the name of its keyspace.
 pub(super) enum Statement {
+    Boundary(Boundary),
     Definition(Definition),
     Pair { key: Vec<u8>, value: Vec<u8>, expires_at_ms: Option<u64> },
 }
 
 impl Line {
+    pub(super) fn of_boundary(boundary: Boundary) -> Line {
+        Line { dump: Some(boundary), ..Line::default() }
+    }
+
     pub(super) fn of_definition(keyspace: &str, definition: Definition) -> Line {
         let Definition { types, expires, schema } = definition;
         let fields = DefinitionFields { types, expires, schema_hex: schema.map(hex::encode) };
@@ -83,7 +103,15 @@ impl Line {
         let keyspace = Some(keyspace.into());
         let (key, key_hex) = encode(key);
         let (value, value_hex) = encode(value);
-        Ok(Some(Line { keyspace, definition: None, key, key_hex, value, value_hex, expires_at_ms }))
+        Ok(Some(Line {
+            keyspace,
+            key,
+            key_hex,
+            value,
+            value_hex,
+            expires_at_ms,
+            ..Line::default()
+        }))
     }
 
     /// Returns the name of the keyspace, and what the line says about it.
@@ -93,9 +121,10 @@ impl Line {
         let value = decode("value", self.value, self.value_hex)?;
         let expires_at_ms = self.expires_at_ms;
 
-        let statement = match (self.definition, key, value) {
-            (None, Some(key), Some(value)) => Statement::Pair { key, value, expires_at_ms },
-            (Some(DefinitionFields { types, expires, schema_hex }), None, None)
+        let statement = match (self.dump, self.definition, key, value) {
+            (Some(boundary), None, None, None) => Statement::Boundary(boundary),
+            (None, None, Some(key), Some(value)) => Statement::Pair { key, value, expires_at_ms },
+            (None, Some(DefinitionFields { types, expires, schema_hex }), None, None)
                 if expires_at_ms.is_none() =>
             {
                 let schema = decode("schema", None, schema_hex)?;

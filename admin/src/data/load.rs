@@ -20,7 +20,7 @@ use strandline::{Db, Definition, Ingestion, Keyspace, RecordedTypes, VALUE_LEN_M
 use strandline_cli_common::error::{Error, Result};
 use strandline_cli_common::{outln, progress_bar};
 
-use super::line::{Line, Statement};
+use super::line::{Boundary, Line, Statement};
 use super::refuse_server;
 use crate::store::{OfflineStore, Scope, StoreArgs, refuse_nested};
 
@@ -30,6 +30,9 @@ const LINE_LEN_MAX: usize = 7 * VALUE_LEN_MAX;
 /// In milliseconds this time is in 1973, and in seconds it is in the year 5138. An expiry time
 /// below it is therefore in seconds, or is a time to live.
 const EXPIRY_MS_MIN: u64 = 100_000_000_000;
+
+const CUT_REMEDY: &str = "run `dump` again and check its exit code, or remove the lines with the \
+                          field `dump` to load a part on purpose";
 
 /// The name under which Python records values that are JSON.
 const JSON: &str = "Json";
@@ -65,8 +68,7 @@ pub(super) fn run(args: &LoadArgs) -> Result<()> {
     }
 
     let db = Db::open(&args.dir)?;
-    let mut loader =
-        Loader { db: &db, keyspaces: BTreeMap::new(), created: Vec::new(), pairs: 0, expired: 0 };
+    let mut loader = Loader::new(&db);
     let loaded = loader.load(bar.wrap_read(input), &args.file);
     bar.finish_and_clear();
     let Loader { pairs, expired, .. } = loader;
@@ -99,9 +101,23 @@ struct Loader<'a> {
     /// The number of pairs that had not expired when they were read.
     pairs: u64,
     expired: u64,
+    place: Place,
 }
 
-impl Loader<'_> {
+/// Where the input is, which may be several dumps and other files in a row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    Beginning,
+    InDump,
+    Outside,
+}
+
+impl<'a> Loader<'a> {
+    fn new(db: &'a Db) -> Self {
+        let place = Place::Beginning;
+        Self { db, keyspaces: BTreeMap::new(), created: Vec::new(), pairs: 0, expired: 0, place }
+    }
+
     fn load(&mut self, input: impl Read, path: &Path) -> Result<()> {
         let mut ingestion = self.db.ingest();
         if let Err(error) = self.read_lines(input, path, &mut ingestion) {
@@ -130,7 +146,25 @@ impl Loader<'_> {
             }
             self.add_line(&bytes, into).map_err(|error| at_line(error, number))?;
         }
-        Ok(())
+
+        let fault = match self.place {
+            Place::Outside => return Ok(()),
+            Place::Beginning => "the input is empty; check the command or the file that it is from",
+            Place::InDump => &format!("the dump is cut short; {CUT_REMEDY}"),
+        };
+        Err(Error::Usage { reason: format!("nothing was loaded, because {fault}") })
+    }
+
+    fn cross(&mut self, boundary: Boundary) -> Result<()> {
+        let fault = match (boundary, self.place == Place::InDump) {
+            (Boundary::Start, true) => "the dump before it is cut short",
+            (Boundary::End, false) => "it ends a dump whose start is missing",
+            (_, was_in_dump) => {
+                self.place = if was_in_dump { Place::Outside } else { Place::InDump };
+                return Ok(());
+            }
+        };
+        Err(Error::Usage { reason: format!("{fault}; {CUT_REMEDY}") })
     }
 
     fn add_line(&mut self, bytes: &[u8], into: &mut Ingestion) -> Result<()> {
@@ -162,7 +196,11 @@ impl Loader<'_> {
     }
 
     fn add(&mut self, name: String, statement: Statement, into: &mut Ingestion) -> Result<()> {
+        if self.place == Place::Beginning {
+            self.place = Place::Outside;
+        }
         let (key, value, expires_at_ms) = match statement {
+            Statement::Boundary(boundary) => return self.cross(boundary),
             Statement::Definition(definition) => return self.open(&name, Some(&definition)),
             Statement::Pair { key, value, expires_at_ms } => (key, value, expires_at_ms),
         };

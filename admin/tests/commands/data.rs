@@ -99,6 +99,33 @@ fn a_dump_loads_as_the_same_store_however_it_was_saved() {
     assert!(matches!(older.put(7, older::Account {}), Err(Error::UnknownField { .. })));
 }
 
+/// Regression: `dump | load` took the part before a corrupt block for the whole store.
+#[test]
+fn a_dump_loads_only_if_it_has_its_start_and_its_end() {
+    let (dir, _db) = filled();
+    let dump = output(&dir, "dump store");
+    let lines: Vec<_> = dump.split_inclusive('\n').collect();
+    let load = |text: String| {
+        fs::write(dir.path().join("dump"), text).unwrap();
+        run_in(&dir, "load copy dump")
+    };
+
+    for len in 1..lines.len() {
+        assert_exit(load(lines[..len].concat()), 2, "is cut short");
+    }
+    assert_exit(load(lines[..3].concat() + &dump), 2, "line 4: the dump before it is cut short");
+    assert_exit(load(lines[1..].concat()), 2, "whose start is missing");
+    for empty in ["", "\u{feff}\r\n \n"] {
+        assert_exit(load(empty.into()), 2, "the input is empty");
+    }
+    assert!(!dir.path().join("copy").exists());
+
+    let last = lines.len() - 1;
+    assert_exit(load([lines[0], lines[last]].concat()), 0, "loaded 0 pairs");
+    assert_exit(load(lines[1..last].concat()), 0, "loaded 8 pairs");
+    assert_exit(load([&dump, r#"{"key":"a","value":""}"#, &dump].concat()), 0, "loaded 17 pairs");
+}
+
 #[test]
 fn a_bad_line_is_named_and_nothing_is_loaded() {
     let (dir, db) = filled();
@@ -197,7 +224,7 @@ fn a_salvage_names_the_keys_that_may_be_lost() {
     fs::write(path, bytes).unwrap();
 
     let error = assert_exit(run_in(&dir, "dump store"), 1, ".table");
-    assert!(error.contains("`salvage`"), "{error}");
+    assert!(error.contains("`salvage`") && !error.contains(r#""dump":"end""#), "{error}");
     assert_exit(run_in(&dir, "salvage store text"), 1, "may lack keys from \"key-0000\" to before");
     let report = assert_exit(run_in(&dir, "salvage store rest --json"), 1, "");
     let report: Value = serde_json::from_str(&report).unwrap();
