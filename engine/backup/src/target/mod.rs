@@ -7,6 +7,8 @@
 mod directory;
 mod encryption;
 #[cfg(feature = "s3")]
+mod http;
+#[cfg(feature = "s3")]
 mod s3;
 mod time_limit;
 mod watch;

@@ -18,6 +18,7 @@ use object_store::client::{
 use object_store::path::{Path, PathPart};
 use object_store::{ClientConfigKey, Error, ObjectStore, ObjectStoreExt, RetryConfig};
 use sha2::{Digest, Sha256};
+use strandline_disk::platform::{fill_closed_streams, without_sigpipe};
 use strandline_engine::Value;
 use tokio::runtime::Runtime;
 
@@ -42,11 +43,6 @@ pub(super) struct Bucket {
 
 impl Bucket {
     pub(super) fn open(bucket: &str, prefix: &str) -> Outcome<Self> {
-        if !graviola::util::is_cpu_supported() {
-            return Err("this processor lacks the instructions that TLS needs".into());
-        }
-        // This fails if the program has installed a provider, which is then used instead.
-        let _ = rustls_graviola::default_provider().install_default();
         let retry = RetryConfig {
             max_retries: RETRIES_MAX,
             retry_timeout: RETRY_TIMEOUT,
@@ -54,6 +50,7 @@ impl Bucket {
         };
         let builder = AmazonS3Builder::from_env()
             .with_bucket_name(bucket)
+            .with_http_connector(super::http::Connector)
             .with_crypto_provider(std::sync::Arc::new(Crypto))
             // Plain HTTP is used only if the configured endpoint starts with `http://`.
             .with_allow_http(true)
@@ -78,7 +75,10 @@ impl Bucket {
     }
 
     fn new(store: Box<dyn ObjectStore>, prefix: &str) -> Outcome<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        fill_closed_streams();
+        // The thread for lookups stays, because Tokio panics if it cannot start a first one.
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().thread_keep_alive(Duration::MAX).build();
         let runtime = Some(runtime.map_err(|error| error.to_string())?);
         Ok(Self { store, prefix: prefix.into(), former: OnceLock::new(), runtime })
     }
@@ -113,7 +113,9 @@ impl Bucket {
     }
 
     fn run<T>(&self, future: impl Future<Output = T>) -> T {
-        self.runtime.as_ref().expect("the bucket has not been dropped").block_on(future)
+        let runtime = self.runtime.as_ref().expect("the bucket has not been dropped");
+        fill_closed_streams();
+        without_sigpipe(|| runtime.block_on(future))
     }
 }
 
