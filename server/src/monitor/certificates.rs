@@ -80,7 +80,7 @@ fn of_file(path: &Path, now_ms: u64) -> Vec<Certificate> {
 mod tests {
     use std::fs;
 
-    use strandline_node::transport::tls::make_certificates;
+    use strandline_node::transport::tls::{Holder, make_certificates};
 
     use super::*;
     use crate::config::Origin;
@@ -94,7 +94,13 @@ mod tests {
         let file = |name: &str| dir.path().join(name);
         // A certificate is valid for 730 days.
         for (name, days_left) in [("new", 700), ("soon", 5), ("sooner", 1)] {
-            make_certificates(dir.path(), name, &[], NOW_S - (730 - days_left) * DAY_S).unwrap();
+            make_certificates(
+                dir.path(),
+                name,
+                Holder::Node(&[]),
+                NOW_S - (730 - days_left) * DAY_S,
+            )
+            .unwrap();
         }
         let join = |names: &[&str]| {
             let texts = names.iter().map(|name| fs::read_to_string(file(name)).unwrap());

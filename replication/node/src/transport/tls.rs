@@ -18,7 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{ClientConfig, ServerConfig};
@@ -26,7 +26,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::TlsStage;
 use crate::platform::net::TcpStream;
-pub use certificates::make as make_certificates;
+pub use certificates::{Holder, is_for_node, make as make_certificates};
 pub use expiry::expiries;
 use files::{Reloading, read_authorities, read_certificates, read_key};
 
@@ -276,10 +276,12 @@ fn provider() -> Result<Arc<rustls::crypto::CryptoProvider>, Error> {
 pub(super) fn is_from_node(stream: &TlsStream<TcpStream>) -> bool {
     let (_, state) = stream.get_ref();
     let presented = state.peer_certificates().and_then(|chain| chain.first());
-    presented.is_some_and(|certificate| {
-        ParsedCertificate::try_from(certificate).is_ok_and(|certificate| {
-            rustls::client::verify_server_name(&certificate, &node_name()).is_ok()
-        })
+    presented.is_some_and(names_node)
+}
+
+fn names_node(certificate: &CertificateDer<'_>) -> bool {
+    ParsedCertificate::try_from(certificate).is_ok_and(|certificate| {
+        rustls::client::verify_server_name(&certificate, &node_name()).is_ok()
     })
 }
 

@@ -1,5 +1,5 @@
-//! Generates a certificate authority and certificates for the nodes. The command-line tool calls
-//! this for the operator. A running node only reads the files.
+//! Generates a certificate authority and certificates for nodes and clients. The command-line tool
+//! calls this for the operator. A running node only reads the files.
 //!
 //! The authority's key is stored next to the certificates, and anyone who has it can impersonate
 //! any node. An existing authority is reused, so nodes can be added and certificates renewed later.
@@ -15,45 +15,68 @@ use std::time::Duration;
 
 use graviola::hashing::Sha256;
 use graviola::signing::ecdsa::{P256, SigningKey};
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyIdMethod, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyIdMethod,
+    KeyUsagePurpose,
 };
 use sha2::Digest;
 use strandline_disk::platform::create_private_file;
 
-use super::files::{read_key, unreadable};
-use super::{Error, NODE_NAME, provider};
+use super::files::{read_certificates, read_key, unreadable};
+use super::{Error, NODE_NAME, names_node, provider};
 use crate::platform::disk::private::create_public_file;
 
 const AUTHORITY_NAME: &str = "strandline authority";
 const DAY_S: u64 = 86_400;
 /// The validity of the authority: ten years.
 const AUTHORITY_DAYS: u64 = 3650;
-/// The validity of a node's certificate: two years.
+/// The validity of any other certificate: two years.
 const NODE_DAYS: u64 = 730;
 /// A buffer size that fits any encoded P-256 key or signature.
 const BUFFER_LEN: usize = 512;
 /// The length of an uncompressed P-256 point, which ends the SubjectPublicKeyInfo encoding.
 const POINT_LEN: usize = 65;
 
-/// Generates the node certificate `NAME.pem` with its key in `dir`, and an authority if there is
-/// none. An existing certificate is replaced. It also names `hosts`, which are DNS names or IP
-/// addresses. `now_s` is the Unix time. Returns the paths of the written files.
+/// The holder of a certificate.
+#[derive(Clone, Copy, Debug)]
+pub enum Holder<'a> {
+    /// A node, which clients reach under these DNS names or IP addresses. It can join the cluster.
+    Node(&'a [&'a str]),
+    /// A client. Its certificate names no host, so it passes neither for a node nor for a server.
+    Client,
+}
+
+/// Returns whether the certificate in this file is that of a node.
+///
+/// # Errors
+///
+/// If the file cannot be read, or has no certificate.
+pub fn is_for_node(path: &Path) -> Result<bool, Error> {
+    Ok(names_node(&read_certificates("certificate", path)?[0]))
+}
+
+/// Generates the certificate `NAME.pem` with its key in `dir`, and an authority if there is none. An
+/// existing certificate is replaced. `now_s` is the Unix time. Returns the paths of the written files.
 ///
 /// # Errors
 ///
 /// Fails if a host is invalid, a file cannot be read or written, or the processor is too old. It
 /// also fails instead of replacing a file that is not part of a renewal.
-pub fn make(dir: &Path, name: &str, hosts: &[&str], now_s: u64) -> Result<Vec<PathBuf>, Error> {
+pub fn make(dir: &Path, name: &str, holder: Holder<'_>, now_s: u64) -> Result<Vec<PathBuf>, Error> {
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '-' | '_');
     if name.is_empty() || name == "authority" || !name.chars().all(is_plain) {
         let rule = "its name has letters, digits, hyphens and underscores, and is not `authority`";
         return Err(Error::Generate(rule.into()));
     }
 
-    let names = [NODE_NAME].iter().chain(hosts).map(|host| alternative_name(host));
-    let names = names.collect::<Result<Vec<_>, _>>()?;
+    let (subject, hosts, usages) = match holder {
+        Holder::Node(hosts) => {
+            (NODE_NAME, [&[NODE_NAME], hosts].concat(), vec![ServerAuth, ClientAuth])
+        }
+        Holder::Client => (name, Vec::new(), vec![ClientAuth]),
+    };
+    let names = hosts.into_iter().map(alternative_name).collect::<Result<Vec<_>, _>>()?;
 
     check_renewal(dir, name)?;
     provider()?;
@@ -71,10 +94,9 @@ pub fn make(dir: &Path, name: &str, hosts: &[&str], now_s: u64) -> Result<Vec<Pa
     let issuer = Issuer::new(params, key);
 
     let key = Key::generate()?;
-    let mut params = key.params(NODE_NAME, now_s, NODE_DAYS)?;
+    let mut params = key.params(subject, now_s, NODE_DAYS)?;
     params.subject_alt_names = names;
-    params.extended_key_usages =
-        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params.extended_key_usages = usages;
     params.use_authority_key_identifier_extension = true;
     let certificate = params.signed_by(&key, &issuer).map_err(failed)?;
     written.extend(save(&dir.join(name), &certificate, &key)?);
@@ -217,9 +239,9 @@ mod tests {
         let dir = dir.path();
         let now_s = crate::platform::clock::now_ms() / 1000;
         // The first call writes a certificate and a key for both the authority and the node.
-        assert_eq!(make(dir, "node-1", &[], now_s).unwrap().len(), 4);
+        assert_eq!(make(dir, "node-1", Holder::Node(&[]), now_s).unwrap().len(), 4);
         let authority = fs::read(dir.join("authority.pem")).unwrap();
-        assert_eq!(make(dir, "node-2", &["*.db", "::1"], now_s).unwrap().len(), 2);
+        assert_eq!(make(dir, "node-2", Holder::Node(&["*.db", "::1"]), now_s).unwrap().len(), 2);
         assert_eq!(fs::read(dir.join("authority.pem")).unwrap(), authority);
         let load = |certificate: &str, key: &str| {
             Tls::load(&dir.join(certificate), &dir.join(key), &dir.join("authority.pem"))
@@ -228,6 +250,6 @@ mod tests {
             load(&format!("node-{id}.pem"), &format!("node-{id}.key")).unwrap();
         }
         assert!(load("node-1.pem", "node-2.key").is_err());
-        assert!(make(dir, "node-3", &["db:6379"], now_s).is_err());
+        assert!(make(dir, "node-3", Holder::Node(&["db:6379"]), now_s).is_err());
     }
 }

@@ -37,14 +37,14 @@ fn elements(der: &[u8]) -> Option<Vec<Vec<u8>>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transport::tls::make_certificates;
+    use crate::transport::tls::{Holder, make_certificates};
 
     #[test]
     fn reads_the_expiry_in_both_time_formats_and_survives_truncation() {
         // The second certificate expires after 2049, when the format changes.
         for now_s in [1_800_000_123, 2_600_000_123] {
             let dir = tempfile::tempdir().unwrap();
-            make_certificates(dir.path(), "node-1", &[], now_s).unwrap();
+            make_certificates(dir.path(), "node-1", Holder::Node(&[]), now_s).unwrap();
             let path = dir.path().join("node-1.pem");
             assert_eq!(expiries(&path), [now_s + 730 * 86_400]);
             let der = read_certificates("certificate", &path).unwrap().remove(0);
