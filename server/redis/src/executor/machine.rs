@@ -35,6 +35,7 @@ use crate::state::changed::{LIBRARIES, Listeners};
 use crate::state::events::Events;
 use crate::state::kill_switch::KillSwitch;
 use crate::state::round::{self, Change};
+use crate::state::seen_keys::SeenKeys;
 use crate::state::time::ExpiryMark;
 
 /// The state that the machine shares with readers and with the executor.
@@ -48,6 +49,8 @@ pub struct Shared {
     pub swept: AtomicU64,
     /// The latest deadline of the keys that clients have seen as expired, and that were not deleted.
     pub expiry_mark: ExpiryMark,
+    /// The keys that clients have seen as expired while the server followed a primary.
+    pub seen_keys: SeenKeys,
     /// How much has been written, and how far deletion has come, since the restart.
     pub tally: Tally,
     /// The users created with `ACL SETUSER`.

@@ -14,6 +14,7 @@ pub mod overlay;
 pub mod reader;
 pub mod round;
 mod rows;
+pub mod seen_keys;
 pub mod time;
 
 pub use crate::clients::events;

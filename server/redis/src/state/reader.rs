@@ -21,6 +21,7 @@ use crate::encoding::{DATA, key};
 use crate::error::{CommandError, Result};
 use crate::resp::{Args, Reply};
 use crate::slots::{Extent, Footprint, Location, Ownership};
+use crate::state::seen_keys::SeenKeys;
 
 /// A read that finds more expired keys than this leaves them to active expiry. Repeating it in the
 /// executor would hold up all writers while it steps over them again.
@@ -69,6 +70,7 @@ pub struct Reader<'a> {
     expired_ms: Cell<u64>,
     /// The reading from which `now_ms` is.
     time: ExpiryTime,
+    seen_keys: Option<&'a SeenKeys>,
     /// The key of a long string that is stored whole and was read in part.
     pub(crate) long_string: Option<Vec<u8>>,
     /// The number of keys in the blocks of rules, by which `RANDOMKEY` weighs them.
@@ -105,6 +107,7 @@ impl<'a> Reader<'a> {
             expired: RefCell::default(),
             expired_ms: Cell::new(0),
             time: ExpiryTime::exact(now_ms),
+            seen_keys: None,
             long_string: None,
             block_keys: 0,
             source,
@@ -123,6 +126,13 @@ impl<'a> Reader<'a> {
     pub fn at(mut self, time: ExpiryTime) -> Self {
         self.now_ms = time.now_ms();
         self.time = time;
+        self
+    }
+
+    /// Adds the keys that are found expired to `seen_keys`, and hides those that it has.
+    #[must_use]
+    pub fn remembering(mut self, seen_keys: Option<&'a SeenKeys>) -> Self {
+        self.seen_keys = seen_keys;
         self
     }
 
@@ -294,14 +304,19 @@ impl<'a> Reader<'a> {
 
     /// Returns whether a stored key has expired, and fails if the clocks differ on that.
     #[inline]
-    pub(crate) fn has_expired(&self, head: &Head) -> Result<bool, CommandError> {
+    pub(crate) fn has_expired(&self, user_key: &[u8], head: &Head) -> Result<bool, CommandError> {
         self.time.check_head(head)?;
-        Ok(head.is_expired(self.now_ms))
+        let is_expired = head.is_expired(self.now_ms);
+        let Some(seen_keys) = self.seen_keys else { return Ok(is_expired) };
+        if is_expired {
+            seen_keys.add(user_key, head);
+        }
+        Ok(is_expired || seen_keys.contains(user_key, head, self.now_ms))
     }
 
     /// Returns whether a stored key has not expired, and notes it otherwise.
     pub(crate) fn is_live(&self, user_key: &[u8], head: &Head) -> Result<bool, CommandError> {
-        let is_expired = self.has_expired(head)?;
+        let is_expired = self.has_expired(user_key, head)?;
         if is_expired {
             self.note_expired(user_key, self.expired_by_ms(head));
         }

@@ -12,7 +12,7 @@
 //! 3. Each node drops its mark once those keys are durably deleted, and follows the clock again.
 //!
 //! A writer that does not know the mark can write a key with an earlier deadline, which must not be
-//! hidden. The mark is *void* from then on.
+//! hidden. The mark is *void* from then on, and a replica relies on its [seen keys](super::seen_keys).
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};

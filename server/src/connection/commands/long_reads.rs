@@ -184,6 +184,7 @@ impl<'a> State<'a> {
         let source = Source::View(&self.view);
         let mut reader = Reader::new(source, database, 0, seed, &mut scratch)
             .at(self.time)
+            .remembering(self.job.store.seen_keys())
             .owning(self.ownership.clone())
             .covering(self.job.extent)
             .within(budget);

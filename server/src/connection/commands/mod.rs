@@ -190,6 +190,7 @@ impl ReadJob {
                 let seed = self.seed ^ number;
                 let mut reader = Reader::new(source, database, 0, seed, &mut scratch)
                     .at(time)
+                    .remembering(self.store.seen_keys())
                     .owning(redis.slots.ownership())
                     .covering(self.extent)
                     .within(budget);

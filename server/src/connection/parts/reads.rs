@@ -128,6 +128,7 @@ impl ReadState {
 
             let mut reader = Reader::new(source, database, 0, seed, &mut self.scratch)
                 .at(self.time)
+                .remembering(store.seen_keys())
                 .owning(ownership)
                 .without_waiting();
             reader.block_keys = directory.block_keys();

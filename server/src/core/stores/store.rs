@@ -15,6 +15,7 @@ use strandline_redis::executor::expiry::Backlog;
 use strandline_redis::executor::machine::Shared;
 use strandline_redis::executor::{Executed, OPCODE_RELEASE};
 use strandline_redis::request::{self, Envelope};
+use strandline_redis::state::seen_keys::SeenKeys;
 use strandline_redis::state::time::ExpiryTime;
 use strandline_replication::group::Deadline;
 
@@ -259,6 +260,12 @@ impl Store {
     pub fn expiry_time(&self) -> ExpiryTime {
         let uncertainty = self.group.time_uncertainty();
         self.redis.expiry_mark.time(self.group.now_ms(), uncertainty)
+    }
+
+    /// The keys that were seen as expired, if this store follows a primary and cannot delete them.
+    pub(crate) fn seen_keys(&self) -> Option<&SeenKeys> {
+        let is_replica = self.role.admission_flags() & admission_flags::READ_ONLY != 0;
+        is_replica.then_some(&self.redis.seen_keys)
     }
 
     /// Whether a reply that tells of keys which had expired by `expired_ms` must wait for

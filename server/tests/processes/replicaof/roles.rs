@@ -97,6 +97,38 @@ fn failover_under_load_loses_nothing() {
     assert_eq!(nodes[0].ask("set back 1"), "OK");
 }
 
+/// Regression: the key returned as soon as the primary wrote an earlier expiry time.
+#[test]
+fn a_key_that_a_replica_with_a_wrong_clock_has_shown_as_expired_stays_so() {
+    let (primary, mut replica) = primary_and_replica();
+    primary.run("set seen 1 ex 1000");
+    primary.run("set renewed 1 ex 1000");
+    primary.client().await_answer("wait 1 1000", "1");
+
+    // The mark holds the replica's time an hour ahead, as a wrong clock has left it.
+    replica.kill();
+    let disk = strandline_disk::RealDisk::open(&replica.dir.0, None).unwrap();
+    let mark = strandline_engine::SeenExpired::new(
+        std::sync::Arc::new(disk),
+        &replica.dir.0.join("groups/1"),
+    );
+    mark.raise(strandline_node::platform::clock::now_ms() + 3_600_000, || true);
+    replica.restart();
+    replica.await_link();
+    assert_eq!(replica.ask("exists seen renewed"), "0");
+
+    primary.run("set new 1 ex 500");
+    primary.run("set renewed 2 ex 2000");
+    primary.run("set seen 2 keepttl");
+    primary.client().await_answer("wait 1 1000", "1");
+    replica.client().await_answer("mget new renewed", "1 2");
+    for (read, reply) in
+        [("get seen", "(nil)"), ("exists seen new", "1"), ("keys ?e[en]*", "renewed")]
+    {
+        assert_eq!(replica.ask(read), reply, "{read}");
+    }
+}
+
 /// Every write acknowledged before a kill is on both nodes after the restart.
 #[test]
 fn nothing_acknowledged_is_lost_when_a_loaded_primary_is_killed() {

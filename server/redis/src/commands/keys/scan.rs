@@ -209,7 +209,7 @@ fn following(reader: &Reader<'_>, whole: Range, start: Vec<u8>) -> Result<Option
     let mut expired_ms = 0;
     for row in rows {
         let (data_key, head) = row?;
-        if !reader.has_expired(&head)? {
+        if !reader.has_expired(key::user_key(&data_key), &head)? {
             return Ok(Some(data_key));
         }
         expired_ms = expired_ms.max(reader.expired_by_ms(&head));
