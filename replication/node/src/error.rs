@@ -3,7 +3,6 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use strandline_replication::Conflict;
 use strandline_replication::cluster::ChangeError;
 use strandline_replication::group::{NodeId, Refusal, nodes};
 
@@ -71,7 +70,7 @@ pub enum Error {
     #[error("this node is fenced: {0}")]
     Fenced(String),
     /// The node has committed entries that its group lacks, so it is fenced and keeps them. The text
-    /// describes the [`Conflict`].
+    /// describes the [`Conflict`](strandline_replication::Conflict).
     #[error("this node is fenced: {0}")]
     Diverged(String),
     /// The address for peers cannot be bound.
@@ -103,15 +102,6 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns the error of a node that is [fenced](crate::Node::fenced) for this cause.
-    pub fn of_fence(cause: String) -> Error {
-        if cause.starts_with(Conflict::PREFIX) {
-            Error::Diverged(cause)
-        } else {
-            Error::Fenced(cause)
-        }
-    }
-
     /// Converts the failure to open a replica or the cluster map in the node's directory `dir`.
     pub(crate) fn of_opening(dir: &Path, error: strandline_replication::Error) -> Error {
         match error {

@@ -56,6 +56,7 @@ pub mod backup;
 #[doc(hidden)]
 pub mod breaker;
 mod error;
+mod fence;
 mod group;
 mod introduction;
 mod joining;
@@ -73,6 +74,7 @@ mod sync;
 pub mod transport;
 
 pub use error::{Error, Result};
+pub use fence::Fence;
 pub use group::client::Proposed;
 #[doc(hidden)]
 pub use group::network::control::FENCED_FILE;

@@ -188,7 +188,7 @@ impl Node {
     /// Returns why this node has stopped serving, if it has found evidence that its directory must
     /// not be used. Its groups are then closed, and it does not open again, unless the cause is
     /// that its program is too old.
-    pub fn fenced(&self) -> Option<&str> {
+    pub fn fenced(&self) -> Option<&crate::Fence> {
         self.inner.network.control.fenced()
     }
 
@@ -773,7 +773,8 @@ impl Node {
     }
 
     fn current_map(&self) -> Result<Arc<ClusterMap>> {
-        self.map().ok_or_else(|| Error::of_fence(self.fenced().unwrap_or_default().to_owned()))
+        let fence = || self.fenced().cloned().map_or(Error::Fenced(String::new()), Error::from);
+        self.map().ok_or_else(fence)
     }
 }
 

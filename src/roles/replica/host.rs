@@ -250,7 +250,7 @@ impl Host for RealHost {
 
     fn failure(&self) -> Option<Error> {
         if let Some(cause) = self.group.fenced() {
-            return Some(node::Error::of_fence(cause.to_owned()).into());
+            return Some(node::Error::from(cause.clone()).into());
         }
         if self.group.is_closed() {
             return Some(Error::Closed);

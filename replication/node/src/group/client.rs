@@ -116,7 +116,7 @@ impl GroupHandle {
     /// Otherwise it names a disk that is hung, if that is the cause.
     pub fn explain(&self, refusal: Refusal) -> Error {
         if let Some(cause) = self.fenced() {
-            return Error::of_fence(cause.to_owned());
+            return cause.clone().into();
         }
 
         let lacks_leader = matches!(

@@ -530,7 +530,7 @@ impl GroupHandle {
     }
 
     /// Returns why this replica's node has stopped serving, if it is [fenced](crate::Node::fenced).
-    pub fn fenced(&self) -> Option<&str> {
+    pub fn fenced(&self) -> Option<&crate::Fence> {
         self.replicated()?.control.fenced()
     }
 

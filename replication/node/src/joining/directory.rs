@@ -81,7 +81,7 @@ impl Directory {
         let marker = path.join(FENCED_FILE);
         if disk.exists(&marker).map_err(storage)? {
             let reason = disk::read_to_string(&marker).unwrap_or_default();
-            return Err(Error::of_fence(format!("{} (see {})", reason.trim(), marker.display())));
+            return Err(crate::Fence::decode(&reason, &marker).into());
         }
         Ok(Directory { path, disk })
     }

@@ -63,7 +63,7 @@ fn a_younger_cluster_at_the_address_of_a_member_is_fenced_and_left_intact() {
     group.put("key", b"other").unwrap();
 
     let members = [1, 2].map(|id| cluster.group(&cluster.open(id)));
-    let cause = wait_for(|| stranger.fenced().map(str::to_owned));
+    let cause = wait_for(|| stranger.fenced().map(ToString::to_string));
     assert!(cause.contains("cluster"), "{cause}");
     assert!(group.put("key", b"late").is_err());
     assert!(matches!(group.catch_up(Duration::from_secs(60)), Err(Error::Fenced(_))));

@@ -73,17 +73,12 @@ pub struct Conflict {
     pub committed: Index,
 }
 
-impl Conflict {
-    /// The words with which the description of every conflict starts.
-    pub const PREFIX: &str = "two histories";
-}
-
 impl fmt::Display for Conflict {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Conflict { group, index, own: (own, own_term), other: (other, other_term), committed } =
             *self;
 
-        write!(out, "{} of group {group} exist, and differ from entry {index} on: ", Self::PREFIX)?;
+        write!(out, "two histories of group {group} exist, and differ from entry {index} on: ")?;
         if own_term == other_term {
             write!(out, "nodes {own} and {other} have it from two elections of term {own_term}")?;
         } else {

@@ -556,7 +556,7 @@ fn fences(monitor: &Monitor) -> Vec<Event> {
     let diverged = node.diverged();
 
     let own = node.fenced().filter(|_| !diverged.contains_key(&node.id()));
-    let own = own.map(|cause| Event::NodeFenced { node: node.id().0, cause: cause.to_owned() });
+    let own = own.map(|cause| Event::NodeFenced { node: node.id().0, cause: cause.to_string() });
     let others =
         diverged.into_iter().map(|(id, cause)| Event::HistoriesDiverged { node: id.0, cause });
     own.into_iter().chain(others).collect()

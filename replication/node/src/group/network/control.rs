@@ -31,6 +31,7 @@ use strandline_replication::group::{GroupId, NodeList};
 use tokio::sync::{oneshot, watch};
 
 use super::{Mailboxes, Network};
+use crate::Fence;
 use crate::Result;
 use crate::group::disk_worker::DiskWorker;
 use crate::platform::channel::{self, Receiver, Sender};
@@ -112,7 +113,7 @@ pub(crate) struct Control {
     is_authenticated: bool,
     directory: DirectoryId,
     /// Why the node has stopped serving.
-    fenced: OnceLock<String>,
+    fenced: OnceLock<Fence>,
     /// See [`has_seen_end_of`](Self::has_seen_end_of).
     ended_groups: Mutex<BTreeSet<GroupId>>,
     /// `None` once the node is fenced.
@@ -191,12 +192,12 @@ impl Control {
 
     /// Stops the node from serving, for good. The first cause is kept.
     pub(crate) fn fence(&self, cause: String) {
-        self.stop_serving(cause, true);
+        self.stop_serving(Fence::Other(cause), true);
     }
 
     /// Withdraws the map at once, and asks the thread to close the links. With `is_permanent`, the
     /// thread also writes `FENCED_FILE`.
-    fn stop_serving(&self, cause: String, is_permanent: bool) {
+    fn stop_serving(&self, cause: Fence, is_permanent: bool) {
         if self.fenced.set(cause.clone()).is_ok() {
             tracing::error!("this node is fenced: {cause}");
             // The control thread has a queue, so this thread withdraws the map itself.
@@ -208,12 +209,13 @@ impl Control {
     /// Fences a node whose committed log conflicts with its group's. It then neither replaces nor
     /// deletes any replica.
     pub(crate) fn fence_diverged(&self, conflict: Conflict) {
-        self.fence(conflict.to_string());
+        self.stop_serving(Fence::Diverged(conflict.to_string()), true);
     }
 
     /// The description of that conflict, if it is the cause for which the node is fenced.
     pub(super) fn conflict(&self) -> Option<&str> {
-        self.fenced().filter(|cause| cause.starts_with(Conflict::PREFIX))
+        let Fence::Diverged(conflict) = self.fenced()? else { return None };
+        Some(conflict)
     }
 
     /// Fences a node that comes from one of two separate recoveries.
@@ -224,8 +226,8 @@ impl Control {
         ));
     }
 
-    pub(crate) fn fenced(&self) -> Option<&str> {
-        self.fenced.get().map(String::as_str)
+    pub(crate) fn fenced(&self) -> Option<&Fence> {
+        self.fenced.get()
     }
 
     pub(crate) async fn change(&self, change: MapChange) -> ChangeResult {
@@ -421,7 +423,7 @@ impl ControlDriver {
             return;
         }
 
-        let cause = format!("{}\n", self.control.fenced().unwrap_or_default());
+        let cause = self.control.fenced().map(Fence::encode).unwrap_or_default();
         let disk = disk::open_plain(&self.dir);
         let saved = disk
             .and_then(|disk| replace_file(&*disk, &self.dir.join(FENCED_FILE), cause.as_bytes()));
@@ -449,7 +451,7 @@ impl ControlDriver {
         }
         if let Some(error) = effects.outdated {
             // The directory is intact, and a newer program can use it.
-            return self.control.stop_serving(error.to_string(), false);
+            return self.control.stop_serving(Fence::Other(error.to_string()), false);
         }
 
         self.control.lease_end_us.store(self.controller.lease_end_us(), Ordering::Release);
