@@ -10,9 +10,12 @@
 //! | with another `requirepass` than it had | That replaces the passwords that commands have set. |
 //! | without the users that protected it | It is refused. |
 //!
+//! A standalone server follows the second rule too, with a [`LastPassword`] in its own directory.
+//!
 //! A backup has the cluster's settings. For a standalone server, it has a [`Login`] instead, which
 //! the restored server turns into a saved `requirepass`.
 
+use serde::{Deserialize, Serialize};
 use strandline_disk::Disk;
 use strandline_node::backup::{Layout, Login};
 use strandline_redis::acl::{self, DEFAULT_USER, REQUIREPASS, UserTable};
@@ -134,6 +137,44 @@ impl<'a> Protections<'a> {
             settings.extend([REQUIREPASS.to_owned(), rule.clone()]);
         }
         Some(settings)
+    }
+}
+
+/// The `requirepass` with which a standalone server has last started.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LastPassword {
+    /// `#` and its hash, or empty if there has never been one.
+    configured: String,
+    /// The hashes of the passwords from `ACL SETUSER default`, if it has replaced them and the table
+    /// of users still has them. A replica cannot change that table.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) replaces: Option<Vec<String>>,
+}
+
+impl LastPassword {
+    /// Returns the record of a server that starts with `config` and `table`, and had the record
+    /// `last`. Without one, the configured password may be the one that a command has replaced.
+    pub(crate) fn at_start(last: Option<&Self>, config: &Config, table: &UserTable) -> Self {
+        let configured = match config.configured(REQUIREPASS) {
+            // A password that was only forgotten must not count as a new one when it returns.
+            "" => last.map(|last| last.configured.clone()).unwrap_or_default(),
+            password => rule_of(password),
+        };
+
+        let stored = Protections::of(table).stored_passwords().map(<[String]>::to_vec);
+        let is_replaced = |stored: &Vec<String>| {
+            let lacks_it = !stored.iter().any(|hash| configured.strip_prefix('#') == Some(hash));
+            last.is_some_and(|last| {
+                lacks_it && last.configured != configured || last.replaces.as_ref() == Some(stored)
+            })
+        };
+        let replaces = stored.filter(is_replaced);
+        Self { configured, replaces }
+    }
+
+    /// Returns the rules that give the default user only this password.
+    pub(crate) fn rules(&self) -> [String; 2] {
+        ["resetpass".into(), self.configured.clone()]
     }
 }
 

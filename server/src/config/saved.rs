@@ -15,6 +15,8 @@
 //! ```
 //!
 //! In a [restored](super::protection) directory, both values of `requirepass` are hashes.
+//!
+//! A standalone server also keeps its [`LastPassword`] there, as the optional field `password`.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -25,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use strandline_disk::{Disk, Error as DiskError, OpenMode, replace_file};
 use strandline_redis::acl::REQUIREPASS;
 
-use super::protection::is_same;
+use super::protection::{LastPassword, is_same};
 use super::{Config, ConfigError, Deployment, Effect, Origin, Owner, Result, is_among, settings};
 
 const FILE: &str = "SAVED-SETTINGS";
@@ -38,6 +40,8 @@ const FILE_LEN_MAX: usize = 1 << 20;
 pub(crate) struct SavedSettings {
     version: u32,
     settings: BTreeMap<String, Saved>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) password: Option<LastPassword>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -53,6 +57,8 @@ pub(crate) enum Edit {
     Save(Vec<&'static str>),
     /// Forgets the saved values of these settings.
     Forget(Vec<&'static str>),
+    /// Records the configured password.
+    Password(LastPassword),
 }
 
 impl SavedSettings {
@@ -61,17 +67,19 @@ impl SavedSettings {
         let path = dir.join(FILE);
         let unreadable = |source| ConfigError::Unreadable { path: path.clone(), source };
         let mut bytes = vec![0; FILE_LEN_MAX];
-        let len =
-            match disk.open(&path, OpenMode::Read).and_then(|file| file.read_at(&mut bytes, 0)) {
-                Ok(len) => len,
-                Err(DiskError::Io { source, .. })
-                    if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
-                {
-                    return Ok(Self { version: VERSION, settings: BTreeMap::new() });
-                }
-                Err(DiskError::Io { source, .. }) => return Err(unreadable(source)),
-                Err(error) => return Err(unreadable(io::Error::other(error))),
-            };
+        let len = match disk
+            .open(&path, OpenMode::Read)
+            .and_then(|file| file.read_at(&mut bytes, 0))
+        {
+            Ok(len) => len,
+            Err(DiskError::Io { source, .. })
+                if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+            {
+                return Ok(Self { version: VERSION, settings: BTreeMap::new(), password: None });
+            }
+            Err(DiskError::Io { source, .. }) => return Err(unreadable(source)),
+            Err(error) => return Err(unreadable(io::Error::other(error))),
+        };
 
         // The text of a parser's error can quote a password.
         let malformed = |line, problem: &str| ConfigError::Malformed {
@@ -122,6 +130,7 @@ impl SavedSettings {
                 };
                 (name.into(), Saved { value: value.into(), configured: configured.into() })
             })),
+            Edit::Password(record) => self.password = Some(record.clone()),
             Edit::Forget(names) => self.settings.retain(|name, _| !names.contains(&&**name)),
         }
     }

@@ -10,7 +10,8 @@
 //!
 //! `requirepass` adds a password to `default`, unless `ACL SETUSER` has set that user's passwords.
 //! In a cluster, `CONFIG SET requirepass` sets them too, in the same table, and a node without a
-//! `requirepass` [inherits](crate::config::protection) that of the others.
+//! `requirepass` [inherits](crate::config::protection) that of the others. A restart with
+//! another `requirepass` replaces the passwords that commands have set.
 //!
 //! A cluster node that is cut off may have missed a change of the users. Its users therefore count
 //! as *confirmed* only while it has a [lease](Node::users_lease_end_us) on them. The lease of a
@@ -32,7 +33,7 @@ use strandline_redis::resp::Args;
 
 use super::client::{Client, Clients};
 use super::{Absence, Core};
-use crate::config::protection::Protections;
+use crate::config::protection::{LastPassword, Protections};
 use crate::config::{Config, ConfigError};
 use crate::sync::lock;
 
@@ -76,6 +77,7 @@ struct Local {
     file_hash: String,
     /// The rule that adds the hash of `requirepass`, if that is set.
     password_rule: Option<String>,
+    last_password: LastPassword,
     log_len_max: usize,
 }
 
@@ -247,7 +249,12 @@ impl Users {
 
     /// Logs a warning if the replicated passwords take the place of this node's `requirepass`.
     pub(crate) fn warn_about_requirepass(&self) {
-        if self.requirepass_rule().is_some() && self.overrides_requirepass() {
+        let own = self.requirepass_rule().and_then(|rule| Some(rule.strip_prefix('#')?.to_owned()));
+        let is_valid = |hash: &String| {
+            self.get(DEFAULT_USER)
+                .is_some_and(|user| user.passwords().unwrap_or_default().contains(hash))
+        };
+        if self.overrides_requirepass() && own.is_some_and(|hash| !is_valid(&hash)) {
             tracing::warn!(
                 "requirepass is ignored: ACL SETUSER or CONFIG SET has replaced the default \
                  user's passwords"
@@ -255,11 +262,40 @@ impl Users {
         }
     }
 
+    /// Takes the record of a standalone server, whose password may replace those in the table.
+    pub(crate) fn set_last_password(&self, last: LastPassword) {
+        self.change_local(|local| local.last_password = last);
+    }
+
+    /// Returns that record. It replaces no passwords once the table has others.
+    pub(crate) fn last_password(&self) -> LastPassword {
+        let table = self.table();
+        let stored = table.get(DEFAULT_USER).and_then(|user| user.passwords());
+        let last = &mut lock(&self.local).last_password;
+        last.replaces.take_if(|replaced| Some(&replaced[..]) != stored);
+        last.clone()
+    }
+
+    /// Returns the rules that replace the passwords of `default` in the table, if a `requirepass` is
+    /// newer than those.
+    pub(crate) fn pending_password_rules(&self) -> Option<[String; 2]> {
+        let last = self.last_password();
+        last.replaces.is_some().then(|| last.rules())
+    }
+
     /// Returns the user with this name.
     pub(crate) fn get(&self, name: &str) -> Option<Arc<User>> {
+        // This comes first, or the table could change after the old passwords were read from it.
+        let pending = (name == DEFAULT_USER).then(|| self.pending_password_rules()).flatten();
         let from_file = lock(&self.local).file.get(name).cloned();
-        let stored = from_file.or_else(|| self.table().get(name).cloned());
-        if name != DEFAULT_USER || self.overrides_requirepass() {
+        let mut stored = from_file.or_else(|| self.table().get(name).cloned());
+        if name != DEFAULT_USER {
+            return stored;
+        }
+        if self.overrides_requirepass() {
+            if let Some((user, rules)) = stored.as_mut().zip(pending) {
+                Arc::make_mut(user).apply_all(rules).expect("the hash is valid");
+            }
             return stored;
         }
         let mut user = stored.map_or_else(User::unrestricted_default, Arc::unwrap_or_clone);

@@ -143,10 +143,12 @@ pub fn run(server: &Arc<Server>) {
     let mut all: Vec<Duties> = Vec::new();
     let mut rest = PERIOD;
     let mut clock_ms = clock::now_ms();
+    let mut password = super::password::PasswordWatch::default();
     while !server.shutdown.is_asked() {
         thread::sleep(rest);
         log_clock_step(clock::now_ms(), &mut clock_ms);
         server.replicaof.refresh_admission(&server.core);
+        password.check(server);
         crate::backup::review(&server.backups);
         caches::limit_tables(server);
         server.request_memory.set_groups(server.stores.all().len());

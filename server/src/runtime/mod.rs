@@ -7,5 +7,6 @@ pub mod housekeeping;
 mod import_watch;
 mod mark_watch;
 pub(crate) mod member;
+mod password;
 mod slot_watch;
 pub mod start;

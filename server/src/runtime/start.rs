@@ -235,7 +235,10 @@ fn start_standalone(
     }
 
     let core = Core::new(store.role().clone(), Some(store.store().clone()), None, config);
-    serve(Server::new(core, Replicaof::of(store), None), listeners, |_| Ok(began?))
+    serve(Server::new(core, Replicaof::of(store), None), listeners, |server| {
+        began?;
+        super::password::load(server)
+    })
 }
 
 /// Calls `prepare`, and then accepts connections. After an error, everything is closed again.

@@ -151,6 +151,9 @@ fn set_user(core: &Core, args: Args<'_>) -> Result {
             rules.insert(0, requirepass);
         }
     }
+    if name == DEFAULT_USER {
+        rules.splice(0..0, users.pending_password_rules().into_iter().flatten());
+    }
     rules.insert(0, name.to_owned());
     Ok(Next::Propose { opcode: acl::OPCODE_SET_USER, arguments: rules, own: Vec::new() })
 }
