@@ -31,7 +31,7 @@ pub(crate) struct CertificatesArgs {
     /// The name of the certificate's files. All nodes can use the same certificate.
     #[arg(long, default_value = NODE, value_parser = parse_name)]
     name: String,
-    /// Who holds the certificate. A renewal keeps the role. A new certificate is a node's if its name
+    /// The holder of the certificate. A renewal keeps the role. A new certificate is a node's if its name
     /// is node, and otherwise a client's.
     #[arg(long)]
     role: Option<Role>,
