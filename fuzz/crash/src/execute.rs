@@ -435,7 +435,8 @@ impl Runner<'_> {
         self.erased = match outcome {
             Ok(()) => Marks::deleted(planted, self.model.state()),
             Err(Error::NotErased(Holder::ChangeFeed { erased_through })) => {
-                self.erased.and_deleted_through(planted, &self.model, erased_through.0)
+                let commits = db.index_of(erased_through).unwrap_or(0);
+                self.erased.and_deleted_through(planted, &self.model, commits)
             }
             Err(_) => return Ok(()),
         };

@@ -124,9 +124,11 @@ impl Role for Reader {
             let mut new = self.writer(engine)?;
 
             // A copy of the directory has the same log id, but other positions for other commits.
+            // Without any epoch, their file is damaged or missing, and says nothing.
             let seen = current.engine().applied();
             let positions = new.positions();
-            if seen >= positions.epochs.known_from()
+            if !positions.epochs.is_empty()
+                && seen >= positions.epochs.known_from()
                 && positions.of(seen) != current.positions().of(seen)
             {
                 return Err(self.another_store());
