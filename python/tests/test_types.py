@@ -257,12 +257,12 @@ class Values(Case):
         self.assertEqual(stock.expires_at("oars"), expiry)
 
         def sell(tx: strandline.Transaction[str, int]) -> None:
-            tx["oars"] -= 1
+            tx.put_keeping_ttl("oars", tx["oars"] - 1)
             tx.on(orders)[17] = {"item": "oars"}
 
         feed = orders.changes(db.position())
         stock.transact(sell)
-        self.assertEqual(dict(stock), {"oars": 2})
+        self.assertEqual((dict(stock), stock.expires_at("oars")), ({"oars": 2}, expiry))
         self.assertEqual(feed.poll(60).changes, [("put", "orders", 17, {"item": "oars"}, None)])
 
     def test_one_feed_follows_keyspaces_of_different_types(self) -> None:
