@@ -15,12 +15,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use strandline_disk::sync::lock;
+pub use strandline_engine::monitoring::stage::HUNG_AFTER_US;
 
 use crate::{Error, Result};
-
-/// A disk that has completed no operation for this many microseconds counts as hung. Until then it
-/// is only slow, and requests wait for it.
-pub const HUNG_AFTER_US: u64 = 5_000_000;
 
 /// Stores the result of a task where its owner looks for it.
 type Delivery = Box<dyn FnOnce() + Send>;

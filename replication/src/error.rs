@@ -60,7 +60,7 @@ pub enum Error {
     #[error(transparent)]
     Version(#[from] crate::cluster::UnsupportedVersion),
     /// An earlier error has stopped the replica. Its applied state can still be read.
-    #[error("the replica has stopped and must be reopened: {reason}")]
+    #[error("the replica has stopped: {reason}")]
     Stopped {
         /// The error that stopped it.
         reason: String,

@@ -21,8 +21,8 @@ use common::groups::Groups;
 use common::script::replicas::Replicas;
 use common::script::run_one;
 use common::{
-    Cluster, corrupt_log, full_disks, joining, member_rules, options, reads, set, slow_disks,
-    takeover, upgrades, workload,
+    Cluster, corrupt_log, full_disks, joining, member_rules, options, reads, resuming, set,
+    slow_disks, takeover, upgrades, workload,
 };
 use strandline_disk::canary;
 use strandline_disk::simulated::Survival;
@@ -466,6 +466,11 @@ const CANARIES: &[(&str, u64, Checker)] = &[
     ("group/slow-stores-take-turns", 1, |_| {
         assert_eq!(slow_disks::write_without_flushes(&[1, 2, 3]), []);
     }),
+    ("group/large-write-excuses-hung-disk", 1, |_| slow_disks::hang_the_leader_in_a_large_write()),
+    ("group/slow-disk-blames-majority", 1, |_| slow_disks::blame_a_slow_disk()),
+    ("raft/never-resumes", 1, |_| resuming::fail_the_disk_of_the_leader()),
+    ("raft/stopped-leader-leads", 1, |_| resuming::fail_the_disk_of_the_leader()),
+    ("raft/resumed-without-hard-state", 1, resuming::lead_after_failing_to_save_a_vote),
     ("group/stopping-nodes-take-turns", 1, |_| member_rules::resign_together()),
     ("group/held-write-unknown", 1, |_| slow_disks::hold_a_write_on_hung_disks()),
     ("group/slow-disk-not-announced", 1, |_| slow_disks::wait_for_the_vote_of_a_slow_node()),

@@ -82,6 +82,8 @@ pub(crate) struct Background {
     is_sync_due: AtomicBool,
     /// The milliseconds by which a resting store puts off its periodic work.
     rest_ms: AtomicU64,
+    /// The number of slices of flushes and compactions that have ended.
+    pub(super) slices: AtomicU64,
     state: Mutex<BackgroundState>,
     /// Notified when a slice has ended or failed.
     slice_ended: Condvar,
@@ -172,6 +174,7 @@ impl Background {
             is_closing: AtomicBool::new(false),
             is_sync_due: AtomicBool::new(false),
             rest_ms: AtomicU64::new(0),
+            slices: AtomicU64::new(0),
             state: Mutex::default(),
             slice_ended: Condvar::new(),
             scrubber: Scrubber::default(),
@@ -403,6 +406,7 @@ impl Background {
 
         match worked {
             Ok(Worked::Done) => {
+                self.slices.fetch_add(1, Ordering::Relaxed);
                 self.lock().error = None;
                 self.slice_ended.notify_all();
                 Next::Now
@@ -651,6 +655,7 @@ impl Background {
     /// finish the part.
     fn hand_back(&self, worked: Result<Worked>) -> Result<Worked> {
         if matches!(worked, Ok(Worked::Done)) {
+            self.slices.fetch_add(1, Ordering::Relaxed);
             self.wake();
         }
         worked

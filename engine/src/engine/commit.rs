@@ -68,7 +68,7 @@ const INGESTION_PAUSE_FACTOR: u32 = 4;
 /// The limit of a standalone store, in which every durable entry is committed.
 pub(super) const NO_LIMIT: Index = Index(u64::MAX);
 
-/// An ingestion that waits for disk space, or for a standalone store to be resumed. The state
+/// An ingestion that waits for disk space, or for the store to be resumed. The state
 /// machine has executed its entry already.
 struct Postponed {
     index: Index,
@@ -119,6 +119,10 @@ pub(super) struct Applier {
     /// Whether the state machine has started an entry that has not taken effect. Its state then
     /// matches no index and must not be saved.
     is_mid_entry: bool,
+    /// The last entry that the state machine has observed, and whether its failure has left no
+    /// trace, so that it can be applied again.
+    observed: Index,
+    is_repeatable: bool,
     postponed: Option<Postponed>,
     /// The error that stopped the store.
     failed: Option<Error>,
@@ -154,6 +158,8 @@ impl Committer {
             sealed: false,
             has_held_back: false,
             is_mid_entry: false,
+            observed: Index(0),
+            is_repeatable: false,
             postponed: None,
             failed: None,
         };
@@ -287,6 +293,8 @@ impl Committer {
     /// durable could take it for applied.
     pub(crate) fn resume(&self, wal: &Wal, relieve: &mut dyn FnMut()) -> Result<()> {
         let mut applier = self.lock();
+        // An installation that has failed midway leaves no reader.
+        applier.reader.get_or_insert_with(|| wal.reader(Lsn(self.tree.applied().0 + 1)));
         if !applier.is_resumable() {
             return applier.check();
         }
@@ -350,6 +358,7 @@ impl Committer {
         applier.unfinished = None;
         applier.reader = None;
         applier.postponed = None;
+        applier.observed = Index(0);
         if applier.limit != NO_LIMIT {
             // The replica reports its commit index again, which may at first be lower.
             applier.limit = install.index();
@@ -514,12 +523,10 @@ impl Committer {
 }
 
 impl Applier {
-    /// Whether an error of the disk has stopped a standalone store between two entries, or in a
-    /// postponed ingestion. Any other entry that fails midway cannot be repeated, because the state
-    /// machine may have changed.
+    /// Whether an error of the disk has stopped the store between two entries, in a postponed
+    /// ingestion, or in an entry that can be repeated.
     fn is_resumable(&self) -> bool {
-        self.limit == NO_LIMIT
-            && (!self.is_mid_entry || self.postponed.is_some())
+        (!self.is_mid_entry || self.postponed.is_some() || self.is_repeatable)
             && self.failed.as_ref().is_some_and(may_pass)
     }
 
@@ -687,9 +694,12 @@ impl Applier {
         // Any error from here on leaves the flag set, which keeps the state machine's state from
         // being saved.
         self.is_mid_entry = true;
+        self.is_repeatable = self.machine.can_repeat();
         let (joined, deletions) = self.join_fragments(tree, &entry)?.unzip();
         let entry = joined.as_ref().map_or(entry, |(join, command)| join.entry(&entry, command));
-        catch_panic(index, || self.machine.observe(&entry))?;
+        if std::mem::replace(&mut self.observed, index) != index {
+            catch_panic(index, || self.machine.observe(&entry))?;
+        }
         let has_rows = is_active || canary!("engine/inserted-in-sealed-memtable");
         if has_rows && item.is_some_and(|item| item.is_inserted) {
             tree.publish(index, entry.command);
@@ -770,6 +780,7 @@ impl Applier {
                 let base = AtApplied::new(tree);
                 let mut changes = Changes::of_entry(&base, &mut self.batch);
                 catch_panic(index, || self.machine.apply(entry, &mut changes))??;
+                self.is_repeatable = false;
 
                 match changes.into_deferred().filter(|_| self.keeps_state) {
                     Some(Deferred::KeyspaceCommand(command)) => {
@@ -806,6 +817,7 @@ impl Applier {
         command: &[u8],
         deletions: Option<Batch>,
     ) -> Result<()> {
+        self.is_repeatable = false;
         let mut writes = std::mem::take(&mut self.batch);
         for op in deletions.iter().flat_map(Batch::ops) {
             writes.push(op)?;
@@ -830,8 +842,8 @@ impl Applier {
         }
     }
 
-    /// Makes one attempt at an ingestion. A replica postpones it for lack of space, and is reopened
-    /// after any other error. A standalone store postpones it after any error that may pass.
+    /// Makes one attempt at an ingestion, and postpones it after any error that may pass. A replica
+    /// that lacks space tries again by itself. Otherwise the store stops until it is resumed.
     fn ingest(
         &mut self,
         tree: &Tree,
@@ -849,13 +861,12 @@ impl Applier {
             tree.is_ingestion_postponed.store(false, Ordering::Relaxed);
             return Ok(());
         };
-        let is_repeated = if is_replica { error.is_full() } else { may_pass(&error) };
-        if !is_repeated {
+        if !may_pass(&error) {
             return Err(error);
         }
         // If another thread has completed the ingestion's flush meanwhile, nothing is postponed,
         // and the entry has succeeded.
-        if is_replica && !tree.postpone_ingestion(index)? {
+        if is_replica && error.is_full() && !tree.postpone_ingestion(index)? {
             return Ok(());
         }
 

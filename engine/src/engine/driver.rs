@@ -6,7 +6,9 @@
 //! WAL's durability hook applies the entries.
 
 use super::Inner;
-use crate::{Engine, Error, Result};
+use crate::types::requests::Requests;
+use crate::types::stage::Position;
+use crate::{Engine, Error, Index, Result};
 
 impl Engine {
     /// Processes completed WAL writes and applies their entries, without blocking.
@@ -26,6 +28,13 @@ impl Engine {
     /// The error that stopped the WAL. The state machine has been notified of it.
     pub fn submit_due(&self) -> Result<()> {
         self.stepped(self.inner.wal.submit_due())
+    }
+
+    /// Returns how far the syncs of the WAL have come.
+    pub fn sync_position(&self) -> Position {
+        let done = self.durable();
+        let last = Index(self.log().last().0);
+        Position { last, done, steps: self.log().disk_progress(), has_other_work: false }
     }
 
     /// Returns whether a failed write has stopped the WAL or the manifest. This does no I/O.
@@ -51,6 +60,11 @@ impl Engine {
         self.inner.background.stall_error()
     }
 
+    /// Returns the reads of tables that have needed the disk.
+    pub fn disk_reads(&self) -> &Requests {
+        &self.inner.tree.cache.disk_reads
+    }
+
     /// Returns false if the store has stopped for good, because an entry is corrupt or has failed
     /// in the state machine. Otherwise [`resume`](Engine::resume) succeeds once the disk works.
     pub fn can_resume(&self) -> bool {
@@ -62,7 +76,8 @@ impl Engine {
     ///
     /// Unlike reopening, this discards nothing that is only in memory, and reads continue
     /// throughout. On return, every entry that was appended is durable, and a standalone store has
-    /// applied it. That includes the entries whose outcome was reported as unknown.
+    /// applied it. That includes the entries whose outcome was reported as unknown. A replica must
+    /// read its log again, which is empty if a failed [`install`](Engine::install) has taken effect.
     ///
     /// # Errors
     ///
@@ -78,9 +93,17 @@ impl Engine {
         // that it applies can find the manifest still failed, and is then repeated below.
         self.stepped(wal.resume())?;
         tree.resume()?;
+        if wal.last().0 < self.flushed().0 {
+            self.reset_log(Index(self.flushed().0 + 1))?;
+        }
         committer.resume(wal, &mut || background.relieve())?;
         background.resume();
         self.check_running()
+    }
+
+    /// Tells the state machine that its replica applies no entries until it is resumed.
+    pub fn interrupt(&self, error: &Error) {
+        self.inner.committer.log_failed(error);
     }
 
     /// Notifies the state machine if a call of the WAL has failed.

@@ -789,6 +789,16 @@ impl Engine {
     ///
     /// If the disk is full or fails, or if a table is corrupt.
     pub fn work(&self) -> Result<Worked> {
+        // As with background jobs, a failed manifest stops the store until it is resumed.
+        self.work_once().inspect_err(|error| {
+            if let Error::ReadOnly { reason } = error {
+                self.inner.background.note_failure(Error::ReadOnly { reason: reason.clone() });
+                self.inner.background.report_failure();
+            }
+        })
+    }
+
+    fn work_once(&self) -> Result<Worked> {
         // The WAL has no background job either. `true` includes the work that an idle WAL does.
         let wal = self.inner.wal.prepare(true);
         if self.inner.background.flush()? == Worked::Done {

@@ -196,7 +196,7 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// If the disk fails. The store must then be reopened.
+    /// If the disk fails. The store must then be resumed or reopened.
     pub fn install(&self, install: &CheckpointInstall) -> Result<()> {
         // The checkpoint must be durable before the WAL is discarded (invariant R12a). After a
         // crash between the two steps, opening finds a WAL that ends too early, and resets it.
@@ -209,7 +209,7 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// If the disk fails. The store must then be reopened.
+    /// If the disk fails. The store must then be resumed or reopened.
     pub fn install_under_log(&self, install: &CheckpointInstall) -> Result<()> {
         self.inner.committer.install(install)?;
         self.inner.background.wake();

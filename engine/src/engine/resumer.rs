@@ -2,7 +2,7 @@
 //!
 //! The job sleeps until the engine reports a failure. It then tries to resume the store after the
 //! pauses of a [`Backoff`]. An attempt lasts for as long as the disk hangs, and holds up no other
-//! job. A replica is reopened by its node instead.
+//! job. A replica resumes on its own ticks instead, or its node reopens it.
 
 use std::sync::{Arc, Weak};
 use std::time::Instant;

@@ -31,6 +31,13 @@ pub trait StateMachine: Send {
         Box::new(|_| true)
     }
 
+    /// Returns whether an [`apply`](StateMachine::apply) that fails leaves this state machine
+    /// unchanged. The store can then [resume](crate::Engine::resume) after a failed read in it, and
+    /// applies the entry again.
+    fn can_repeat(&self) -> bool {
+        false
+    }
+
     /// Called before each entry is applied, including entries that the engine executes itself.
     fn observe(&mut self, _entry: &Entry<'_>) {}
 

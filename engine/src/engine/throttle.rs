@@ -204,6 +204,19 @@ impl Engine {
         self.inner.throttle.own_limit().map(|(rate, _)| rate)
     }
 
+    /// While writes are held up by flushes, by merges of level 0 or by an ingestion, returns a number
+    /// that rises with each step of that work. Work that fails is no wait, because it has an error.
+    pub fn awaited_tables(&self) -> Option<u64> {
+        use ThrottleCause::{Level0, Memtables};
+        let Throttle { tree, background, .. } = &*self.inner.throttle;
+        let is_limited = matches!(self.inner.throttle.own_limit(), Some((_, Memtables | Level0)));
+        let ingested = tree.ingestion_progress();
+        (is_limited || ingested.is_some()).then(|| {
+            let slices = background.slices.load(Ordering::Relaxed);
+            slices + ingested.unwrap_or(0) + tree.storage.disk.slow_operations()
+        })
+    }
+
     /// Also limits writers to `rate` bytes per second, or with `None` ends that limit. A leader
     /// uses this to slow its writers down to the rate that its followers allow.
     pub fn limit_write_rate(&self, rate: Option<u64>) {

@@ -6,12 +6,16 @@
 mod histogram;
 #[cfg(feature = "metrics")]
 pub mod metrics;
+mod writes;
 
 use strandline_wal::{Space, Tail};
 
 use crate::Engine;
 
+pub use crate::types::requests::{COPIES, InFlight, Requests, own_copy};
+pub use crate::types::stage;
 pub use histogram::{BOUNDS_US, Histogram, bucket_of};
+pub use writes::{WriteWaits, WriteWatch};
 
 /// A replica that lacks this many bytes lags. Ordinary bursts stay far below it.
 pub const LAG_BYTES_MAX: u64 = 16 << 20;

@@ -30,6 +30,7 @@ use crossbeam_utils::CachePadded;
 use super::corruption_log::CorruptionLog;
 use super::{CachePriority, Tuning};
 use crate::stats::ReadCounters;
+use crate::types::requests::Requests;
 
 /// The maximum number of shards, well above the usual number of concurrent readers.
 const SHARDS_MAX: usize = 64;
@@ -59,6 +60,8 @@ type Key = (u64, u64);
 pub(crate) struct BlockCache {
     pub(crate) blocks: Arc<SharedBlocks>,
     pub(crate) reads: ReadCounters,
+    /// The reads that have missed the cache, and wait for the disk.
+    pub(crate) disk_reads: Requests,
     pub(crate) corruption_log: CorruptionLog,
     /// Decides the priorities of blocks, if the tree has options for single keyspaces.
     pub(crate) tuning: OnceLock<Arc<Tuning>>,
@@ -76,6 +79,7 @@ impl BlockCache {
         Arc::new(Self {
             blocks,
             reads,
+            disk_reads: Requests::default(),
             corruption_log: CorruptionLog::default(),
             tuning: OnceLock::new(),
         })

@@ -111,8 +111,9 @@ impl Miss {
 
         let reads: Vec<ReadRequest<'_>> =
             units.iter().map(|(table, unit, _)| table.request(table.range_of(*unit))).collect();
+        let _in_flight = misses.first().map(|miss| miss.table.disk_reads().begin());
         for ((table, unit, outcome), read) in units.into_iter().zip(read_together(&reads)) {
-            let stored = read.map_err(|error| table.refused(error));
+            let stored = table.conclude_read(read);
             let decoded = stored.and_then(|stored| table.decode(unit, stored));
             *outcome = decoded.map(|bytes| table.admit(unit, &bytes, Usage::Awaited));
         }

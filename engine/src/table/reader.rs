@@ -36,6 +36,7 @@ use crate::stats::ReadStats;
 use crate::table::or_missing;
 use crate::types::key::{Cell, Found, FullRange, KEYSPACE_LEN, common_prefix_len, excess_len};
 use crate::types::range_tombstones::RangeTombstones;
+use crate::types::requests::Requests;
 use crate::{Error, Index, Result, Value};
 
 /// A lookup copies a value of up to this many bytes. Sharing its block would write twice to a
@@ -746,7 +747,21 @@ impl Table {
 
     /// Reads a range of the file. The bytes are not verified, and fewer if the file was truncated.
     pub(super) fn read(&self, range: Range<usize>) -> Result<Vec<u8>> {
-        self.request(range).read().map_err(|error| self.refused(error))
+        let _in_flight = self.disk_reads().begin();
+        self.conclude_read(self.request(range).read())
+    }
+
+    pub(super) fn disk_reads(&self) -> &Requests {
+        &self.cache.disk_reads
+    }
+
+    /// Records the outcome of a read of the file.
+    pub(super) fn conclude_read(&self, read: strandline_wal::Result<Vec<u8>>) -> Result<Vec<u8>> {
+        match &read {
+            Ok(_) => self.disk_reads().clear_failure(),
+            Err(error) => self.disk_reads().note_failure(error),
+        }
+        read.map_err(|error| self.refused(error))
     }
 
     /// Verifies a block. `stored` starts with it and includes its trailer.

@@ -72,6 +72,7 @@ impl Window {
     /// Reads the file up to `end`, and returns whether all of that was read.
     fn fill(&mut self, table: &Table, end: usize) -> bool {
         self.bytes.resize(end - self.start, 0);
+        let _in_flight = table.disk_reads().begin();
         let read = table.file().read_at(&mut self.bytes, self.start as u64);
         read.is_ok_and(|count| count == self.bytes.len())
     }

@@ -14,3 +14,5 @@ pub(crate) mod keyspace_entry;
 pub(crate) mod pending;
 pub(crate) mod range_tombstones;
 pub(crate) mod read;
+pub(crate) mod requests;
+pub mod stage;

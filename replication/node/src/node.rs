@@ -339,6 +339,11 @@ impl Node {
         self.inner.network.peers.mismatches()
     }
 
+    /// The error that keeps this node from connecting to a peer, while it lacks file descriptors.
+    pub fn lack_of_descriptors(&self) -> Option<String> {
+        self.inner.network.peers.lack_of_descriptors()
+    }
+
     /// Why this node cannot save its cluster map at present, if that is so. It then takes no part
     /// in changes of the map.
     pub fn map_save_failure(&self) -> Option<String> {
@@ -359,7 +364,8 @@ impl Node {
 
     /// Opens or creates the cluster's first group. All nodes must run the same machine. If
     /// `options.db.group` names another group, that one must be in the cluster map. A new replica
-    /// takes part once the cluster map has given it an id.
+    /// takes part once the cluster map has given it an id. After an error of the disk, it
+    /// [resumes](Options::resumes) by itself.
     ///
     /// # Errors
     ///
@@ -371,7 +377,7 @@ impl Node {
         options: GroupOptions,
         machine: impl Application + 'static,
     ) -> Result<GroupHandle> {
-        self.open_group(&options, Box::new(machine))
+        self.open_group(&options, Box::new(machine), true)
     }
 
     /// Like [`group`](Node::group), for one of several independent groups on the same nodes. The
@@ -685,6 +691,7 @@ impl Node {
         &self,
         options: &GroupOptions,
         machine: Box<dyn Application>,
+        resumes: bool,
     ) -> Result<GroupHandle> {
         let Inner { dir, network, groups, .. } = &*self.inner;
         let id = options.db.group;
@@ -698,7 +705,7 @@ impl Node {
             return Err(Error::InvalidInput(reason));
         }
         let map = self.current_map()?;
-        let replica_options = options.replica_options()?;
+        let replica_options = Options { resumes, ..options.replica_options()? };
         let keyspaces = machine.keyspaces().to_vec();
         check_keyspaces(&keyspaces)?;
         let disk = storage.disk(dir, options)?;

@@ -138,7 +138,8 @@ impl GroupMember {
     /// # Errors
     ///
     /// [`Error::Message`] means that a peer's message was rejected. Any other error has stopped the
-    /// replica, which refuses requests from then on. The effects are valid in either case.
+    /// replica, which refuses requests until it [resumes](Options::resumes) or is reopened. The
+    /// effects are valid in either case.
     pub fn step(&mut self, input: Input, now: Now, effects: &mut Effects) -> Result<()> {
         let _keeps_time = blocking::forbid();
         self.now = now;
@@ -151,7 +152,9 @@ impl GroupMember {
         self.broadcasts.deliver(self.shared.execution().map(Arc::as_ref), effects);
         // Released broadcasts go first, so that no entry which this step appends overtakes them.
         self.send_broadcasts(effects);
+        let had_stopped = self.replica.has_stopped();
         self.handle(input, effects);
+        self.end_failure(had_stopped);
         self.keep_time(effects);
         if ends_pass {
             self.advance_stop(effects);
@@ -164,6 +167,26 @@ impl GroupMember {
         }
         self.replica.hand_over_tasks(&mut effects.disk_tasks);
         self.error.take()
+    }
+
+    /// Clears the failure of a replica that has resumed. A commit thread may report the error of the
+    /// WAL only after that, so any failure that the engine does not have is cleared.
+    fn end_failure(&mut self, had_stopped: bool) {
+        if self.replica.has_stopped() || !self.replica.resumes() {
+            return;
+        }
+        if had_stopped {
+            // The earlier parts of this step have still found the replica stopped.
+            self.error = StepError::default();
+        }
+
+        let db = self.replica.engine();
+        if self.shared.failure().is_some()
+            && db.log().failure().is_none()
+            && db.check_running().is_ok()
+        {
+            self.shared.set_failure(None);
+        }
     }
 
     fn handle(&mut self, input: Input, effects: &mut Effects) {
@@ -810,6 +833,7 @@ impl GroupMember {
             PeerMessage::Busy => self.note_busy(),
             PeerMessage::SlowDisk(waited_us) => {
                 self.shared.delays.note(Delay::SlowDisk, self.now.steady_us);
+                self.waiting.note_slow_disk(from, self.now.steady_us);
                 self.leadership.health.note_slow_disk(from, waited_us, self.now.steady_us);
             }
             PeerMessage::SlowStore(waited_us) => {

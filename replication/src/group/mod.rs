@@ -75,7 +75,7 @@ pub use proposals::sessions::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use proposals::{Completion, CompletionSink, Proposal, ReplyBuffer, Tag, Waiter};
 pub use throttle::LagControl;
 pub use time::{GroupTime, Now, TimeUncertainty, TimeUnknown};
-pub use waiting::{Deadline, Delay, DelayReport};
+pub use waiting::{Cause, Deadline, Delay, DelayReport};
 
 pub use crate::Refusal;
 pub use crate::cluster::nodes::{self, NodeInfo, NodeList};

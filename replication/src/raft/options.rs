@@ -75,6 +75,9 @@ pub struct Options {
     /// provably lost data is then refused, like that of a standalone store, and an outdated hard
     /// state is repaired. Default: off.
     pub is_only_replica: bool,
+    /// Whether the replica continues by itself once the disk error that has stopped it has ended.
+    /// Otherwise its driver must reopen it. Default: off.
+    pub resumes: bool,
 }
 
 /// The timing assumptions on which leases depend.
@@ -111,6 +114,7 @@ impl Default for Options {
             replaces_unusable: false,
             is_needed_for_majority: false,
             is_only_replica: false,
+            resumes: false,
         }
     }
 }

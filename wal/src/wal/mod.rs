@@ -274,6 +274,16 @@ impl Wal {
         syncs + self.shared.disk.slow_operations()
     }
 
+    /// While an append waits for a new segment, returns a number that rises with each step toward
+    /// one. A full or failing disk is no wait, because appends then get an error.
+    #[doc(hidden)]
+    pub fn awaited_segment(&self) -> Option<u64> {
+        let core = &self.shared.lock().core;
+        let pool = core.pool();
+        (pool.is_awaited() && !pool.is_full() && !pool.is_failing())
+            .then(|| core.counters().segments + core.counters().preallocated_bytes)
+    }
+
     /// Returns whether a reader would now get the record `lsn` without reading a file.
     #[doc(hidden)]
     pub fn is_in_memory(&self, lsn: Lsn) -> bool {

@@ -96,7 +96,7 @@ impl GroupHandle {
         if !refusal.is_transient() || self.fenced().is_some() {
             return Err(self.explain(refusal));
         }
-        // A stopped or removed replica will never learn of a leader, so a retry cannot help.
+        // A stopped or removed replica learns of no leader, so a retry would only delay the error.
         if self.status().cluster.is_some_and(|cluster| cluster.has_stopped) {
             return Err(Refusal::Stopped.into());
         }
@@ -112,8 +112,8 @@ impl GroupHandle {
     }
 
     /// Converts a refusal into the most helpful error. A fenced node reports why it is fenced. If
-    /// the group has no leader or no quorum and a peer is misconfigured, the error names that peer.
-    /// Otherwise it names a disk that is hung, if that is the cause.
+    /// the group has no leader or no quorum, the error names this node's lack of descriptors or a
+    /// misconfigured peer. Otherwise it names a disk that is hung or slow, if that is the cause.
     pub fn explain(&self, refusal: Refusal) -> Error {
         if let Some(cause) = self.fenced() {
             return cause.clone().into();
@@ -123,8 +123,11 @@ impl GroupHandle {
             refusal,
             Refusal::NoLeader | Refusal::NoQuorum | Refusal::LeaderUnreachable(_)
         );
-        let fault = self.replicated().and_then(|replicated| replicated.peers.fault());
-        fault.filter(|_| lacks_leader).unwrap_or_else(|| self.delays().explain(refusal).into())
+        let fault = self.replicated().filter(|_| lacks_leader).and_then(|replicated| {
+            let lack = replicated.peers.lack_of_descriptors();
+            lack.map(|lack| Refusal::NotReady(lack).into()).or_else(|| replicated.peers.fault())
+        });
+        fault.unwrap_or_else(|| self.delays().diagnose(refusal).into())
     }
 
     /// Removes a node from this group. If it is then in no group, it leaves the cluster, and its id

@@ -536,13 +536,16 @@ impl Driver {
     }
 
     /// Passes one input to the member, and carries out the effects. An invalid message from a peer
-    /// is dropped. Any other error stops the replica until it is reopened.
+    /// is dropped. Any other error stops the replica until it resumes or is reopened.
     fn step(&mut self, input: Input) {
         let now = Now { wall_ms: clock::now_ms(), steady_us: clock::steady_us() };
         let is_map = matches!(input, Input::Map(_));
 
         let mut stopped_by = None;
-        match self.member.step(input, now, &mut self.effects) {
+        let stepped = self.member.step(input, now, &mut self.effects);
+        let is_resuming = self.member.replica().is_resuming();
+        let was_resuming = self.mailbox.is_resuming.load(Ordering::Acquire);
+        match stepped {
             Ok(()) => {}
             Err(error @ Error::Message { .. }) => tracing::debug!(%error, "rejected a message"),
             Err(error) => {
@@ -550,19 +553,15 @@ impl Driver {
                 if let Error::Diverged(conflict) = error {
                     self.network.control.fence_diverged(conflict);
                 }
-                if !self.mailbox.has_stopped.load(Ordering::Acquire) {
-                    let cause = self.member.replica().engine().check_running();
-                    let has_panicked = matches!(cause, Err(StorageError::ApplyPanicked { .. }));
-                    // Stored before `has_stopped`. The host thread reopens a stopped replica unless
-                    // it has panicked, so it must never see only `has_stopped` after a panic.
-                    self.mailbox.has_panicked.store(has_panicked, Ordering::Release);
-                    self.mailbox.has_stopped.store(true, Ordering::Release);
-                    if !matches!(error, Error::Diverged(_)) {
-                        tracing::error!(%error, group = self.group.0, "the replica has stopped and must be reopened");
-                    }
+                if !self.mailbox.has_stopped.load(Ordering::Acquire) || was_resuming && !is_resuming
+                {
+                    self.note_stop(&error, is_resuming);
                     stopped_by = Some(error);
                 }
             }
+        }
+        if was_resuming && !self.member.replica().has_stopped() {
+            self.note_resumption();
         }
         if is_map {
             lock(&self.mailbox.status).1 = self.member.nodes().clone();
@@ -570,18 +569,50 @@ impl Driver {
         self.perform_effects();
         if let Some(error) = stopped_by {
             self.announce_leadership(None);
-            self.release_callers(&error);
+            self.release_callers(&error, is_resuming);
         }
+    }
+
+    fn note_stop(&self, error: &Error, is_resuming: bool) {
+        let cause = self.member.replica().engine().check_running();
+        let has_panicked = matches!(cause, Err(StorageError::ApplyPanicked { .. }));
+        // Stored before `has_stopped`. The host thread reopens a stopped replica unless it has
+        // panicked, so it must never see only `has_stopped` after a panic.
+        self.mailbox.has_panicked.store(has_panicked, Ordering::Release);
+        self.mailbox.is_resuming.store(is_resuming, Ordering::Release);
+        self.mailbox.has_stopped.store(true, Ordering::Release);
+
+        let group = self.group.0;
+        if is_resuming {
+            tracing::error!(%error, group, "the replica has stopped, and will try to resume");
+        } else if !matches!(error, Error::Diverged(_)) {
+            tracing::error!(%error, group, "the replica has stopped and must be reopened");
+        }
+    }
+
+    fn note_resumption(&mut self) {
+        tracing::info!(group = self.group.0, "the replica has resumed");
+        self.mailbox.has_stopped.store(false, Ordering::Release);
+        self.mailbox.is_resuming.store(false, Ordering::Release);
+
+        // The commit workers have returned if the WAL had failed, and must be woken again.
+        self.become_idle();
     }
 
     /// Fails the reads and writes that a stopped replica will never finish, so that their callers
     /// do not have to wait for a timeout.
-    fn release_callers(&mut self, error: &Error) {
+    fn release_callers(&mut self, error: &Error, is_resuming: bool) {
         for responder in std::mem::take(&mut self.responders).into_values().flatten() {
             let _ = responder.send(Err(Refusal::Stopped));
         }
-        let reason = error.to_string();
-        self.member.replica().engine().stop(StorageError::Stopped { reason });
+
+        // A replica that resumes releases its writers itself, and needs its engine.
+        if !is_resuming {
+            let reason = error.to_string();
+            self.member.replica().engine().stop(StorageError::Stopped { reason });
+            self.mailbox.progress.notify_waiters();
+            self.mailbox.role_change.notify_waiters();
+        }
     }
 
     fn perform_effects(&mut self) {
@@ -771,6 +802,7 @@ impl Drop for Driver {
         // A panic bypasses the handling of errors in `step`, and the replica would seem to be
         // running.
         if std::thread::panicking() {
+            self.mailbox.is_resuming.store(false, Ordering::Release);
             self.mailbox.has_stopped.store(true, Ordering::Release);
             self.mailbox.role_change.notify_waiters();
         }

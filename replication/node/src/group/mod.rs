@@ -97,8 +97,10 @@ pub struct ClusterStatus {
     pub replica: Arc<Status>,
     /// How many bounded-stale reads this node has served without asking the leader.
     pub stale_reads: u64,
-    /// Whether an error has stopped the replica. Close the group and open it again to recover.
+    /// Whether an error has stopped the replica.
     pub has_stopped: bool,
+    /// Whether it tries to continue by itself. Otherwise close the group and open it again.
+    pub is_resuming: bool,
     /// Whether that error was a panic in the state machine, which reopening would repeat.
     pub has_panicked: bool,
 }
@@ -427,7 +429,8 @@ impl GroupHandle {
     }
 
     /// Whether a disk error has stopped a local group, so that [`resume`](Self::resume) may help. It
-    /// cannot if an entry is corrupt or has failed midway. A replicated group is reopened instead.
+    /// cannot if an entry is corrupt or has failed midway. A replica resumes by itself,
+    /// or is reopened.
     pub fn can_resume(&self) -> bool {
         let db = self.engine();
         self.local().is_some_and(|local| !local.is_closed())

@@ -110,6 +110,7 @@ impl Replicated {
             fresh_us: AtomicU64::new(NEVER_FRESH),
             wanted_age: WantedAge::new(),
             has_stopped: AtomicBool::new(false),
+            is_resuming: AtomicBool::new(false),
             has_panicked: AtomicBool::new(false),
         });
         let notified = mailbox.clone();
@@ -277,6 +278,7 @@ impl Replicated {
             replica,
             stale_reads: self.stale_reads.iter().map(|count| count.load(Ordering::Relaxed)).sum(),
             has_stopped: self.mailbox.has_stopped.load(Ordering::Acquire),
+            is_resuming: self.mailbox.is_resuming.load(Ordering::Acquire),
             has_panicked: self.mailbox.has_panicked.load(Ordering::Acquire),
         }
     }

@@ -242,7 +242,7 @@ impl Host {
         options.db.group = id;
         // Record the attempt first, so that a failure is followed by a pause.
         replica.backoff.note_attempt(Instant::now().into_std());
-        on_change(Some(&node.open_group(&options, machine)?));
+        on_change(Some(&node.open_group(&options, machine, false)?));
         replica.on_change = Some(on_change);
         tracing::info!(group = id.0, "opened a replica");
         Ok(())

@@ -328,6 +328,12 @@ impl Peers {
         self.shared.queues().keys().find_map(|(peer, _)| self.shared.failures.fault(*peer))
     }
 
+    /// The error of the last dial to a peer, if this node had no file descriptor for it.
+    pub(crate) fn lack_of_descriptors(&self) -> Option<String> {
+        let queues = self.shared.queues();
+        queues.keys().find_map(|(peer, _)| self.shared.failures.lack_of_descriptors(*peer))
+    }
+
     /// The misconfiguration of each peer to which this node cannot connect because of one.
     pub(crate) fn mismatches(&self) -> BTreeMap<NodeId, String> {
         self.shared.failures.mismatches()

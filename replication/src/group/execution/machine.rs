@@ -18,7 +18,7 @@ use strandline_engine::{
 use super::round;
 use crate::ApplyTask;
 use crate::group::proposals::{Matcher, Registry, lock};
-use crate::group::waiting::{Delay, DelayReport, Delays, Position};
+use crate::group::waiting::{Delay, DelayReport, Delays};
 use crate::group::{
     Execution, Executor, GroupTime, LogId, READING_ROUND, ROUND, ReplyBuffer, Waiter,
 };
@@ -70,6 +70,11 @@ pub trait Application: Send {
         changes: &mut Changes<'_>,
         reply: ReplyBuffer<'_>,
     ) -> Result<()>;
+
+    /// See [`StateMachine::can_repeat`].
+    fn can_repeat(&self) -> bool {
+        false
+    }
 
     /// Returns the state that the machine keeps outside the keyspaces, as of the last applied
     /// entry. It is saved with every flush and snapshot, so keep it below 512 KiB. A state that is
@@ -175,10 +180,7 @@ impl Shared {
     /// Looks for a [slow disk](Delay::SlowDisk) in a group that has no member, and thus no ticks.
     /// Call it regularly while writes are waiting.
     pub fn observe_disk(&self, db: &Engine, now_us: u64) {
-        let done = db.durable();
-        let last = Index(db.log().last().0);
-        let steps = db.log().disk_progress();
-        self.delays.observe_disk(Position { last, done, steps, has_other_work: false }, now_us);
+        self.delays.observe_disk(db.sync_position(), now_us);
     }
 
     /// Reports that the application cannot stop the request that its executor runs. Repeat the call
@@ -265,6 +267,10 @@ impl StateMachine for GroupMachine {
                 .map_or(true, |command| inner(&Entry { command, ..*entry })),
             _ => inner(entry),
         })
+    }
+
+    fn can_repeat(&self) -> bool {
+        self.inner.can_repeat()
     }
 
     fn observe(&mut self, entry: &Entry<'_>) {

@@ -11,6 +11,8 @@
 
 use std::time::Duration;
 
+use strandline_disk::canary;
+
 use crate::group::{NodeId, Refusal};
 
 /// A full link or slow disks excuse a request only up to this age. Other traffic could otherwise
@@ -42,19 +44,55 @@ impl Delay {
     pub const ALL: [Delay; 4] = [Self::Busy, Self::Congested, Self::SlowDisk, Self::Backlog];
 }
 
-/// The delays and the hung disk of a group, as one node sees it at one moment.
+/// The part that holds a node's requests up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Cause {
+    /// The disk of this node has made no progress for [`HUNG_AFTER_US`](crate::HUNG_AFTER_US).
+    #[error("the disk of node {0} does not complete its reads or writes")]
+    HungDisk(NodeId),
+    /// The syncs of this node are slow.
+    #[error("the disk of node {0} is slow")]
+    SlowDisk(NodeId),
+    /// The reads, flushes or compactions of this node are slow.
+    #[error("node {0} is behind, because its disk is slow to read or to flush")]
+    SlowStore(NodeId),
+}
+
+/// The delays of a group and their cause, as one node sees it at one moment.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DelayReport {
     pub(super) since: [Option<Duration>; Delay::ALL.len()],
-    pub(super) hung_disk: Option<NodeId>,
+    pub(super) cause: Option<Cause>,
 }
 
 impl DelayReport {
-    /// Replaces a refusal that names only a symptom by its cause, if that is known.
+    /// Returns the part that holds requests up, if one does.
+    pub fn cause(&self) -> Option<Cause> {
+        self.cause
+    }
+
+    /// Replaces a refusal that names only a symptom by a hung disk, if that is its cause.
     pub fn explain(&self, refusal: Refusal) -> Refusal {
-        let is_symptom =
-            matches!(refusal, Refusal::NoLeader | Refusal::NoQuorum | Refusal::Overloaded);
-        self.hung_disk.filter(|_| is_symptom).map_or(refusal, Refusal::HungDisk)
+        match (self.cause, &refusal) {
+            (
+                Some(Cause::HungDisk(node)),
+                Refusal::NoLeader | Refusal::NoQuorum | Refusal::Overloaded,
+            ) => Refusal::HungDisk(node),
+            _ => refusal,
+        }
+    }
+
+    /// Like [`explain`](Self::explain), for a request that has timed out. If it was waiting for a
+    /// slow part, the majority is not to blame.
+    pub fn diagnose(&self, refusal: Refusal) -> Refusal {
+        match (self.explain(refusal), self.cause) {
+            (Refusal::NoQuorum | Refusal::Overloaded, Some(cause))
+                if !canary!("group/slow-disk-blames-majority") =>
+            {
+                Refusal::NotReady(cause.to_string())
+            }
+            (refusal, _) => refusal,
+        }
     }
 
     /// Returns the time since `delay` was last noted, or `None` if it never was.

@@ -12,8 +12,8 @@
 //! | `Busy` | a large proposal or reply is in transit, or a reply is behind bulk data | its follower | `forwarding` |
 //! | `Busy` | a send queue that the write needs is full | both ends | `congestion` |
 //! | `Congested` | heartbeats are queued behind data that is arriving | both ends | |
-//! | `SlowDisk` | an entry or a vote waits for a member's disk | all | `stage` |
-//! | `Backlog` | an entry waits for its commit, or the leader holds writes back | that node | `stage` |
+//! | `SlowDisk` | an entry or a vote waits for a member's disk | all | the engine's `stage` |
+//! | `Backlog` | an entry waits for its commit, or the leader holds writes back | that node | the engine's `stage` |
 //!
 //! | Limit | Value | Meaning |
 //! |---|--:|---|
@@ -28,13 +28,13 @@
 //! the writes that it has not logged yet.
 //!
 //! Two further findings are no delays. A long wait for the `store` makes a leader hand over (see
-//! `leadership`). A hung disk is the *cause* that [`DelayReport::explain`] gives for a failed request:
-//! this node's own at any time, and that of a peer while the group makes no progress.
+//! `leadership`). The [`Cause`] is the part that holds this node's requests up, which their errors
+//! and the health of a store name. A hung disk is this node's own at any time, or that of a peer
+//! while the group makes no progress. A slow entry excuses no request while that lasts.
 
 mod congestion;
 mod deadline;
 mod election;
-mod stage;
 mod store;
 
 use std::sync::Mutex;
@@ -42,20 +42,18 @@ use std::time::Duration;
 
 use strandline_disk::canary;
 use strandline_disk::sync::lock;
+use strandline_engine::monitoring::stage::Stage;
+pub(super) use strandline_engine::monitoring::stage::{Position, SLOW_AFTER_US, Wait};
+use strandline_engine::monitoring::{WriteWaits, WriteWatch};
 
 use self::congestion::Congestion;
-pub use self::deadline::{Deadline, Delay, DelayReport};
+pub use self::deadline::{Cause, Deadline, Delay, DelayReport};
 pub(super) use self::election::HeartbeatDelays;
-use self::stage::Stage;
-pub(super) use self::stage::{Position, Wait};
 pub(super) use self::store::ExecutorQueue;
 use self::store::StoreWatch;
 use super::proposals::fragments::APPLY_US_MAX;
 use super::{Effects, NodeFacts, NodeId, PeerMessage};
 use crate::{HUNG_AFTER_US, RaftReplica, Role};
-
-/// Work that has waited for this many microseconds is delayed.
-pub(super) const SLOW_AFTER_US: u64 = 100_000;
 
 /// A delay counts as continuing for this long, which outlasts a retransmission by TCP.
 const REPORT_US: u64 = 300_000;
@@ -69,8 +67,8 @@ struct Records {
     /// When each kind of delay was last noted, on the steady clock.
     noted_us: [Option<u64>; Delay::ALL.len()],
     disk: Stage,
-    /// The node whose hung disk makes requests fail, as of the last tick.
-    hung_disk: Option<NodeId>,
+    /// As of the last tick.
+    cause: Option<Cause>,
 }
 
 impl Delays {
@@ -92,7 +90,7 @@ impl Delays {
         let records = lock(&self.0);
         let ago = |at_us| Duration::from_micros(now_us.saturating_sub(at_us));
         let since = records.noted_us.map(|noted_us| noted_us.map(ago));
-        DelayReport { since, hung_disk: records.hung_disk }
+        DelayReport { since, cause: records.cause }
     }
 }
 
@@ -130,11 +128,15 @@ pub(super) struct Waiting {
     commit: Stage,
     disk: Wait,
     store: StoreWatch,
+    writes: WriteWatch,
     store_us: u64,
     /// When the peers were last told that this node's disk is slow or hung, and its store slow.
     announced_us: [Option<u64>; 2],
     /// The peer that has last reported a hung disk, and until when that is believed.
     hung_peer: Option<(NodeId, u64)>,
+    /// The same for a slow disk of a peer, and of this node.
+    slow_peer: Option<(NodeId, u64)>,
+    slow_until_us: u64,
     /// Since when this leader has held writes back without appending any, and its last entry then.
     held: Option<(u64, u64)>,
     /// The progress of the ingestion that is being applied, and when it last changed.
@@ -156,6 +158,10 @@ impl Waiting {
         self.hung_peer = Some((peer, now_us + REPORT_US));
     }
 
+    pub(super) fn note_slow_disk(&mut self, peer: NodeId, now_us: u64) {
+        self.slow_peer = Some((peer, now_us + REPORT_US));
+    }
+
     /// Notes the present delays, and tells the peers of those that they cannot see.
     pub(super) fn tick(
         &mut self,
@@ -164,21 +170,31 @@ impl Waiting {
         now_us: u64,
         effects: &mut Effects,
     ) -> Verdict {
-        let is_busy = self.find_slow_work(facts, now_us, effects);
+        let replica = facts.replica;
+        let mut writes = self.writes.observe(replica.engine(), facts.write_rate, now_us);
+        if facts.is_fragmenting && canary!("group/large-write-excuses-hung-disk") {
+            writes = WriteWaits::default();
+        }
+        self.watch_disk(replica, delays, now_us);
+        let (commit, held_us) = self.watch_backlog(facts, delays, now_us);
+        let entries = self.watch_store(facts, writes, now_us, effects);
+
+        // Flushes that hang only slow the writers down until the engine stalls.
+        let has_hung_files = writes.segment_us >= HUNG_AFTER_US
+            || writes.tables_us >= HUNG_AFTER_US && replica.engine().stalled();
+        let is_log_hung = (self.disk.is_hung() || has_hung_files) && has_no_other_cause(replica);
+        self.announce_disk(replica, is_log_hung, now_us, effects);
+
+        let is_overdue = self.disk.is_hung() || commit.is_hung() || held_us >= HUNG_AFTER_US;
+        let is_own = is_log_hung || entries.is_hung() && has_no_other_cause(replica);
+        let cause = self.find_cause(replica, is_own, is_overdue, now_us);
+        lock(&delays.0).cause = cause;
+
+        let is_hung = matches!(cause, Some(Cause::HungDisk(_)));
+        let is_busy = self.find_slow_work(facts, is_hung, now_us, effects);
         if is_busy {
             delays.note(Delay::Busy, now_us);
         }
-        self.watch_disk(facts.replica, delays, now_us, effects);
-        let (commit, held_us) = self.watch_backlog(facts, delays, now_us);
-        let entries = self.watch_store(facts, held_us, now_us, effects);
-
-        let is_overdue = self.disk.is_hung() || commit.is_hung() || held_us >= HUNG_AFTER_US;
-        let is_stuck = is_overdue || facts.replica.leader().is_none();
-        let is_own =
-            (self.disk.is_hung() || entries.is_hung()) && has_no_other_cause(facts.replica);
-        let peer = self.hung_peer.filter(|(_, until_us)| is_stuck && now_us < *until_us);
-        lock(&delays.0).hung_disk =
-            is_own.then(|| NodeId::hosting(facts.replica.id())).or(peer.map(|(peer, _)| peer));
 
         let is_excused = || {
             let deadline = Deadline::new(Duration::from_micros(REPORT_US), &Delay::ALL);
@@ -187,19 +203,50 @@ impl Waiting {
         };
         Verdict {
             postpones_forwards: is_busy,
-            refuses_unlogged: is_overdue && !is_excused() && !canary!("group/held-write-unknown"),
+            refuses_unlogged: (is_overdue || is_log_hung)
+                && !is_excused()
+                && !canary!("group/held-write-unknown"),
         }
     }
 
-    /// The rules for `Delay::Busy`. Returns whether this node's proposers must wait.
-    fn find_slow_work(&mut self, facts: &Facts<'_>, now_us: u64, effects: &mut Effects) -> bool {
+    /// Returns the part that holds requests up. `is_own` is whether this node's disk is hung, and
+    /// `is_overdue` whether its writes have long made no progress.
+    fn find_cause(
+        &self,
+        replica: &RaftReplica,
+        is_own: bool,
+        is_overdue: bool,
+        now_us: u64,
+    ) -> Option<Cause> {
+        let own = NodeId::hosting(replica.id());
+        let recent = |peer: Option<(NodeId, u64)>| {
+            peer.filter(|(_, until_us)| now_us < *until_us).map(|(peer, _)| peer)
+        };
+        let is_stuck = is_overdue || replica.leader().is_none();
+        let hung = is_own.then_some(own).or(recent(self.hung_peer).filter(|_| is_stuck));
+
+        (hung.map(Cause::HungDisk))
+            .or((now_us < self.slow_until_us).then_some(Cause::SlowDisk(own)))
+            .or((self.store_us >= SLOW_AFTER_US).then_some(Cause::SlowStore(own)))
+            .or(recent(self.slow_peer).map(Cause::SlowDisk))
+    }
+
+    /// The rules for `Delay::Busy`. Returns whether this node's proposers must wait. `is_hung` is
+    /// whether a hung disk holds them up.
+    fn find_slow_work(
+        &mut self,
+        facts: &Facts<'_>,
+        is_hung: bool,
+        now_us: u64,
+        effects: &mut Effects,
+    ) -> bool {
         let replica = facts.replica;
         let progress = replica.engine().ingestion_progress();
         if progress != self.ingestion.0 {
             self.ingestion = (progress, now_us);
         }
         let is_ingesting = progress.is_some() && now_us < self.ingestion.1 + APPLY_US_MAX;
-        let has_slow_entry = is_ingesting || facts.is_fragmenting;
+        let has_slow_entry = (is_ingesting || facts.is_fragmenting) && !is_hung;
 
         // An idle group has nothing to report, and should not pay for its status.
         let is_pending = facts.has_forwarded || replica.committed() < replica.last();
@@ -220,15 +267,8 @@ impl Waiting {
         has_slow_entry || has_full_link || facts.is_in_transit
     }
 
-    /// The rule for `Delay::SlowDisk`. The peers cannot tell a slow disk from a lost node, and without
-    /// a leader they would not even know what they are waiting for, so they are told.
-    fn watch_disk(
-        &mut self,
-        replica: &RaftReplica,
-        delays: &Delays,
-        now_us: u64,
-        effects: &mut Effects,
-    ) {
+    /// The rule for `Delay::SlowDisk`.
+    fn watch_disk(&mut self, replica: &RaftReplica, delays: &Delays, now_us: u64) {
         let position = Position {
             last: replica.last(),
             done: replica.engine().durable(),
@@ -236,13 +276,23 @@ impl Waiting {
             has_other_work: replica.waits_for_disk(),
         };
         self.disk = delays.observe_disk(position, now_us);
+        if self.disk.is_slow() {
+            self.slow_until_us = now_us + REPORT_US;
+        }
+    }
 
+    /// The peers cannot tell a slow disk from a lost node, and without a leader they would not even
+    /// know what they are waiting for, so they are told.
+    fn announce_disk(
+        &mut self,
+        replica: &RaftReplica,
+        is_hung: bool,
+        now_us: u64,
+        effects: &mut Effects,
+    ) {
         let message = if self.disk.is_slow() && !canary!("group/slow-disk-not-announced") {
             PeerMessage::SlowDisk(self.disk.waited_us)
-        } else if self.disk.is_hung()
-            && has_no_other_cause(replica)
-            && !canary!("group/hung-disk-not-announced")
-        {
+        } else if is_hung && !canary!("group/hung-disk-not-announced") {
             PeerMessage::HungDisk
         } else {
             return;
@@ -255,7 +305,7 @@ impl Waiting {
     fn watch_store(
         &mut self,
         facts: &Facts<'_>,
-        held_us: u64,
+        writes: WriteWaits,
         now_us: u64,
         effects: &mut Effects,
     ) -> Wait {
@@ -264,14 +314,12 @@ impl Waiting {
             facts.is_executing || facts.is_fragmenting || self.ingestion.0.is_some();
         let entries = self.store.of_entries(replica, has_slow_entry, now_us);
 
-        // Writes are also held back for a commit, a slow entry, or a peer that catches up.
-        let is_held_by_log = held_us > 0
-            && replica.committed() == replica.last()
-            && !(has_slow_entry || replica.is_changing() || replica.is_throttling());
-        self.store_us = (if is_held_by_log { held_us } else { 0 })
+        // A single step of a large flush or of an ingestion can be slow on any node.
+        let tables_us = if writes.tables_us >= HUNG_AFTER_US { writes.tables_us } else { 0 };
+        self.store_us = (writes.segment_us.max(tables_us))
             .max(entries.waited_us)
             .max(self.store.of_executor(facts.executor, now_us))
-            .max(self.store.of_throttle(facts.write_rate, now_us));
+            .max(writes.throttle_us);
 
         if self.store_us >= SLOW_AFTER_US {
             let message = PeerMessage::SlowStore(self.store_us);
@@ -320,8 +368,11 @@ fn announce(
     }
 }
 
-/// A full disk and a corrupt state stop all progress too, but have errors of their own.
+/// A full or failed disk and a corrupt state stop all progress too, but have errors of their own.
 fn has_no_other_cause(replica: &RaftReplica) -> bool {
     let db = replica.engine();
-    !replica.is_short_of_space() && !db.log().stats().is_full && db.corruption().is_none()
+    !replica.is_resuming()
+        && !replica.is_short_of_space()
+        && !db.log().stats().is_full
+        && db.corruption().is_none()
 }

@@ -7,24 +7,20 @@
 //! | to be applied | slow reads, or a stall of the engine | the age of the oldest committed entry |
 //! | for the executor | slow reads | the time that its oldest proposal has spent behind such reads |
 //! | in the throttle | slow flushes or compactions | the time that 1 MiB takes at the allowed rate |
-//! | for a place in the log | the slow creation of a segment | the time since the last append |
+//! | for tables | hung flushes, or a hung ingestion | the time without progress, once it counts as hung |
+//! | for a place in the log | the slow creation of a segment | the time without progress |
+//!
+//! The engine's `WriteWatch` measures the last three, which also count during a large write.
 //!
 //! The time that the executor computes does not count, because another node would need it too.
 
 use strandline_disk::canary;
+use strandline_engine::monitoring::stage::{Position, Stage, Wait};
 
-use super::stage::{Position, Stage, Wait};
 use crate::{Index, RaftReplica};
 
 /// A read is slow once it has taken this many microseconds, which a healthy disk seldom needs.
 const SLOW_READ_US: u64 = 20_000;
-
-/// The bytes whose time at the allowed rate stands for the wait in the throttle.
-const THROTTLED_LEN: u64 = 1 << 20;
-
-/// That wait counts for at most the time that the limit has lasted, divided by this. A burst of
-/// writes lowers the rate of a healthy store for a moment.
-const LIMIT_RATIO: u64 = 4;
 
 /// The proposals that wait for an executor. They are numbered in the order of their arrival.
 #[derive(Clone, Copy, Debug, Default)]
@@ -46,7 +42,6 @@ pub(super) struct StoreWatch {
     /// The executor's reads at the last tick, and since when each has been seen.
     reads: [(Option<u64>, u64); 2],
     last_tick_us: u64,
-    limited_since_us: Option<u64>,
 }
 
 impl StoreWatch {
@@ -81,13 +76,6 @@ impl StoreWatch {
         let position = Position { last: Index(queue.last), done, ..Position::default() };
         self.executor.observe(position, self.blocked_us).waited_us
     }
-
-    /// `rate` is the bytes per second that the engine allows, if it has a limit.
-    pub(super) fn of_throttle(&mut self, rate: Option<u64>, now_us: u64) -> u64 {
-        self.limited_since_us = rate.map(|_| self.limited_since_us.unwrap_or(now_us));
-        let Some((rate, since_us)) = rate.zip(self.limited_since_us) else { return 0 };
-        (THROTTLED_LEN * 1_000_000 / rate.max(1)).min(now_us.saturating_sub(since_us) / LIMIT_RATIO)
-    }
 }
 
 #[cfg(test)]
@@ -104,21 +92,6 @@ mod tests {
                 watch.of_executor(queue, tick * 10_000)
             });
             assert_eq!(waits.max(), Some(expected_us));
-        }
-    }
-
-    #[test]
-    fn only_a_low_rate_that_lasts_is_a_long_wait() {
-        let mut watch = StoreWatch::default();
-        for (seconds, rate, expected_us) in [
-            (0, Some(1 << 19), 0),
-            (2, Some(1 << 19), 500_000),
-            (20, Some(1 << 19), 2_000_000),
-            (21, Some(100 << 20), 10_000),
-            (22, None, 0),
-            (23, Some(1 << 19), 0),
-        ] {
-            assert_eq!(watch.of_throttle(rate, seconds * 1_000_000), expected_us, "{seconds} s");
         }
     }
 }

@@ -190,6 +190,10 @@ impl StateMachine for ReplicatedMachine {
         self.inner.growth_check()
     }
 
+    fn can_repeat(&self) -> bool {
+        self.inner.can_repeat()
+    }
+
     fn observe(&mut self, entry: &Entry<'_>) {
         self.shared.lock().observe(entry.index, &entry.header);
         self.inner.observe(entry);

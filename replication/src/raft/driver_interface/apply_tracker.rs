@@ -229,6 +229,24 @@ impl ApplyTracker {
         matches!(self.task, TaskState::Idle)
     }
 
+    /// Whether a task has been issued and has not been reported.
+    pub(crate) fn is_running(&self) -> bool {
+        matches!(self.task, TaskState::Running(_))
+    }
+
+    /// Drops the result of the last task, because Raft will restart from the state itself. Returns
+    /// whether the members have changed since a result was last taken.
+    pub(crate) fn forget_result(&mut self) -> bool {
+        assert!(!self.is_running(), "a task is changing the state");
+        self.task = TaskState::Idle;
+        self.is_blocked = false;
+        self.reload();
+
+        let mut shared = self.shared.lock();
+        let has_changes = !std::mem::take(&mut shared.applied_changes).is_empty();
+        std::mem::take(&mut shared.has_retired_former) || has_changes
+    }
+
     /// Copies the applied index and membership from the store, after a task or a snapshot has
     /// changed them. The apply tracker must be idle.
     pub(crate) fn reload(&mut self) {

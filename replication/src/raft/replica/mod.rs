@@ -31,6 +31,7 @@ pub(crate) mod open;
 mod proposal;
 mod reconfigure;
 pub(crate) mod restored;
+mod resume;
 mod space;
 mod stall;
 mod timeout;
@@ -45,6 +46,7 @@ use self::identity::{Assignment, Identity};
 use self::invariants::Invariants;
 use self::lag::LagLimit;
 use self::monitor::Monitor;
+use self::resume::Resumption;
 use self::space::FullDisks;
 use self::stall::Stall;
 use crate::disk_task::Pending;
@@ -106,6 +108,7 @@ pub struct RaftReplica {
     has_disk_results: bool,
     /// The error that stopped the replica.
     failure: Option<String>,
+    resumption: Resumption,
 }
 
 impl RaftReplica {
@@ -153,6 +156,7 @@ impl RaftReplica {
             reloaded_log: None,
             has_disk_results: false,
             failure: None,
+            resumption: Resumption::new(core.options.resumes),
             core,
         })
     }
@@ -166,19 +170,15 @@ impl RaftReplica {
     ///
     /// [`Error::Message`] means that a peer's message was invalid and had no effect; `output` must
     /// still be processed. Any other error stops the replica, and later steps return
-    /// [`Error::Stopped`].
+    /// [`Error::Stopped`]. While it [is resuming](Self::is_resuming), `output` must be processed too.
     pub fn step(&mut self, event: Event, output: &mut Output) -> Result<()> {
-        if let Some(reason) = &self.failure {
-            if let Event::Propose { token, .. }
-            | Event::Read { token }
-            | Event::ChangeMembership { token, .. } = event
-            {
-                output.outcomes.push(Outcome::Refused { token, reason: Refusal::Stopped });
-            }
-            return Err(Error::Stopped { reason: reason.clone() });
+        let _keeps_time = blocking::forbid();
+        if self.failure.is_some() {
+            let result = self.step_stopped(event, output);
+            self.hand_over_tasks(&mut output.disk_tasks);
+            return result;
         }
 
-        let _keeps_time = blocking::forbid();
         let is_tick = matches!(event, Event::Tick);
         let result = match self.handle_event(event, output) {
             handled @ (Ok(()) | Err(Error::Message { .. })) => self.advance(output).and(handled),
@@ -186,10 +186,101 @@ impl RaftReplica {
         };
         match &result {
             Ok(()) | Err(Error::Message { .. }) => self.assert_invariants(is_tick),
-            Err(error) => self.failure = Some(error.to_string()),
+            Err(error) => {
+                self.failure = Some(error.to_string());
+                self.resumption.note_error(error);
+                self.withdraw(output);
+            }
         }
         self.hand_over_tasks(&mut output.disk_tasks);
         result
+    }
+
+    /// Whether an error has stopped this replica, and it will try to continue by itself. See
+    /// [`Options::resumes`].
+    pub fn is_resuming(&self) -> bool {
+        self.failure.is_some() && self.resumption.is_possible()
+    }
+
+    pub(crate) fn resumes(&self) -> bool {
+        self.core.options.resumes
+    }
+
+    fn step_stopped(&mut self, event: Event, output: &mut Output) -> Result<()> {
+        let is_resuming = self.is_resuming();
+        match event {
+            Event::Propose { token, .. }
+            | Event::Read { token }
+            | Event::ChangeMembership { token, .. } => {
+                output.outcomes.push(Outcome::Refused { token, reason: Refusal::Stopped });
+            }
+            Event::DiskDone(done) if is_resuming => done.deliver(),
+            Event::Applied(result) if is_resuming => self.core.apply_tracker.finish(result),
+            _ => {}
+        }
+
+        self.withdraw(output);
+        if is_resuming && let Err(error) = self.try_to_resume() {
+            self.failure = Some(error.to_string());
+        }
+        self.failure.clone().map_or(Ok(()), |reason| Err(Error::Stopped { reason }))
+    }
+
+    /// Makes a stopped replica that stays open give up its role and its reads.
+    fn withdraw(&mut self, output: &mut Output) {
+        if self.core.options.resumes {
+            self.reads.reject_all(&Refusal::Stopped, output);
+            self.monitor.report(self.visible_role(), self.core.consensus.term(), output);
+        }
+    }
+
+    /// The role and the leader that may be shown to others.
+    fn visible_role(&self) -> (Role, Option<ReplicaId>) {
+        let has_withdrawn = self.failure.is_some()
+            && self.core.options.resumes
+            && !canary!("raft/stopped-leader-leads");
+        if has_withdrawn { (Role::Follower, None) } else { self.core.visible_role() }
+    }
+
+    /// Continues the attempt to resume, or begins one if that is due. `resume` has the steps.
+    fn try_to_resume(&mut self) -> Result<()> {
+        if let Some(log) = Pending::take_from(&mut self.reloaded_log) {
+            // A restart that has begun before the error relies on a log that may have changed since.
+            if self.resumption.end_attempt() {
+                return self.finish_resuming(log?);
+            }
+        }
+
+        let reason = self.failure.as_deref().expect("the replica has stopped");
+        match self.resumption.next(&self.core, reason) {
+            resume::Step::Wait => {}
+            resume::Step::Repair => {
+                // Transfers and repairs start again, as after a reopening.
+                let abandoned = (self.receiver.take(), std::mem::take(&mut self.sender));
+                (self.tail_repair, self.log_repair) = Default::default();
+                (self.stall, self.retention, self.copies) = Default::default();
+                self.resumption.repair(&mut self.core, &self.disk, abandoned);
+            }
+            resume::Step::Reload(repaired) => {
+                repaired?;
+                self.core.hard_state.resumed();
+                self.resumption.begin_reload(self.core.apply_tracker.forget_result());
+                self.reloaded_log = Some(self.core.reload_log());
+            }
+        }
+        Ok(())
+    }
+
+    fn finish_resuming(&mut self, log: Log) -> Result<()> {
+        self.finish_restart(log)?;
+        if self.resumption.take_changed_members() {
+            let applied = self.core.apply_tracker.applied();
+            reconfigure::save_committed(&mut self.core, applied);
+        }
+        self.ticks_since_wal_failure = 0;
+        self.has_disk_results = false;
+        self.failure = None;
+        Ok(())
     }
 
     /// Moves the new disk tasks to `tasks`. Methods other than `step` can issue some too.
@@ -420,7 +511,7 @@ impl RaftReplica {
     }
 
     /// Whether an error has stopped this replica.
-    pub(crate) fn has_stopped(&self) -> bool {
+    pub fn has_stopped(&self) -> bool {
         self.failure.is_some()
     }
 
@@ -500,7 +591,7 @@ impl RaftReplica {
         let Core { consensus, apply_tracker, .. } = &self.core;
         let log = consensus.log();
         let membership = apply_tracker.membership();
-        let (role, leader) = self.core.visible_role();
+        let (role, leader) = self.visible_role();
         let is_leader = role == Role::Leader;
 
         let peer_status = |peer: Progress| PeerStatus {
@@ -665,16 +756,25 @@ impl RaftReplica {
         Ok(())
     }
 
-    /// Stops the replica if its WAL has stopped, so that it gets reopened. The next append would
-    /// fail too, but none may come: if a majority of the disks have failed, there is no leader.
+    /// Stops the replica if its WAL has stopped, so that it resumes or gets reopened. The next append
+    /// would fail too, but none may come: if a majority of the disks have failed, there is no leader.
     fn check_wal(&mut self) -> Result<()> {
-        let Some(error) = self.engine().log().failure() else { return Ok(()) };
+        // A failed manifest would otherwise stop it only at the next flush, long after the error.
+        let of_manifest = || {
+            let reason = "its manifest cannot be written".into();
+            (self.core.options.resumes && self.engine().has_failed_write())
+                .then_some(Error::Stopped { reason })
+        };
+        let Some(error) = self.engine().log().failure().map(Error::from).or_else(of_manifest)
+        else {
+            return Ok(());
+        };
 
         // A leader first gets the time to hand over, which is faster than an election.
         self.ticks_since_wal_failure += 1;
         let may_hand_over = self.core.consensus.is_leader()
             && self.ticks_since_wal_failure <= self.core.election_timeouts(HANDOVER_TIMEOUTS);
-        if may_hand_over { Ok(()) } else { Err(error.into()) }
+        if may_hand_over { Ok(()) } else { Err(error) }
     }
 
     /// Scrubs the hard state whenever the store has scrubbed its own files.
@@ -827,7 +927,7 @@ impl RaftReplica {
         self.reads.lease.invalidate(self.core.now_us());
 
         // Waiting for the leader's next message would let more entries stall a full log again.
-        let may_follow = !has_new_id && !self.log_repair.is_log_corrupt();
+        let may_follow = !has_new_id && !self.log_repair.is_log_corrupt() && !self.has_stopped();
         if let Some(leader) = leader.filter(|_| may_follow && term >= self.core.consensus.term()) {
             self.core.consensus.follow(term, leader);
         }
@@ -1096,7 +1196,7 @@ impl RaftReplica {
             while !self.core.is_waiting() && self.advance_once(output)? {}
             self.start_applying(output);
         }
-        self.monitor.report(&self.core, output);
+        self.monitor.report(self.core.visible_role(), self.core.consensus.term(), output);
         self.reads.report(&self.core, output);
         Ok(())
     }

@@ -6,7 +6,6 @@
 use std::collections::VecDeque;
 
 use crate::raft::consensus::Consensus;
-use crate::raft::core::Core;
 use crate::{Outcome, Output, ReplicaId, Role, Term};
 
 /// The most samples of the log's end. Beyond that, the older ones are thinned out.
@@ -55,9 +54,12 @@ impl Monitor {
     }
 
     /// Adds an outcome if the role, the term or the leader has changed since the last call.
-    pub(super) fn report(&mut self, core: &Core, output: &mut Output) {
-        let (role, leader) = core.visible_role();
-        let term = core.consensus.term();
+    pub(super) fn report(
+        &mut self,
+        (role, leader): (Role, Option<ReplicaId>),
+        term: Term,
+        output: &mut Output,
+    ) {
         if self.role.replace((role, term, leader)) != Some((role, term, leader)) {
             output.outcomes.push(Outcome::RoleChanged { role, term, leader });
         }

@@ -84,7 +84,7 @@ pub(super) fn reset_members(core: &mut Core, members: &[Member]) -> Result<()> {
 }
 
 /// Raises the commit index in the hard state. Replaying older changes never lowers it.
-fn save_committed(core: &mut Core, committed: Index) {
+pub(super) fn save_committed(core: &mut Core, committed: Index) {
     if committed <= core.hard_state.get().committed || canary!("raft/members-forgotten") {
         return;
     }

@@ -332,6 +332,13 @@ impl Receiver {
         }
     }
 
+    /// Forgets the transfer and its tasks. Dropping the result uses the disk.
+    pub(crate) fn take(&mut self) -> Self {
+        let group_dir = self.dir.parent().expect("it is in the directory of the group");
+        let new = Self::new(Arc::clone(&self.disk), group_dir);
+        std::mem::replace(self, new)
+    }
+
     /// Whether appends must stop so that the log becomes idle.
     pub(crate) fn waits_for_log(&self) -> bool {
         self.current.as_ref().is_some_and(|incoming| incoming.waits_for_log)

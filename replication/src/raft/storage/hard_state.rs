@@ -17,7 +17,8 @@
 //! Numbers are little-endian, and have 8 bytes unless a size is given. The valid slot with the
 //! higher sequence number is current.
 //!
-//! After a failed write or sync the content of the file is unknown, and the replica stops.
+//! After a failed write or sync the content of the file is unknown, and the replica stops. It
+//! resumes only once both slots have been written again.
 //!
 //! Each save also raises a [watermark](crate::watermark), which reveals an older copy of the file.
 
@@ -314,6 +315,16 @@ impl HardStateFile {
         }
         self.raise_watermark();
         Ok(())
+    }
+
+    /// Saves `state` after a write that may have failed. That write has not used up its sequence
+    /// number, so the slot that it may have torn is written first.
+    pub(super) fn resume(&mut self, state: HardState, disk: &dyn Disk) -> Result<()> {
+        self.has_failed = false;
+        self.save(state)?;
+
+        // The failure may have come while a lost file was being created again.
+        self.scrub(disk).map(drop)
     }
 
     /// Ends a save whose slots are durable.

@@ -78,6 +78,27 @@ impl HardStateSaver {
         }
     }
 
+    /// Returns the work that makes the newest state durable after an error, for an exclusive task.
+    /// Call [`resumed`](Self::resumed) once that has succeeded.
+    pub(crate) fn resume(&mut self, disk: &Arc<dyn Disk>) -> impl FnOnce() -> Result<()> + use<> {
+        self.writes.clear();
+        self.scrub = None;
+
+        let state = self.state;
+        let file = Arc::clone(&self.file);
+        let disk = Arc::clone(disk);
+        move || {
+            if canary!("raft/resumed-without-hard-state") {
+                return Ok(());
+            }
+            lock(&file).resume(state, &*disk)
+        }
+    }
+
+    pub(crate) fn resumed(&mut self) {
+        self.durable = self.state;
+    }
+
     /// Takes the results of finished tasks. Returns whether a scrub has repaired the file. After an
     /// error the replica must stop.
     pub(crate) fn take_results(&mut self) -> Result<bool> {

@@ -284,6 +284,7 @@ impl Groups {
             for input in [input, Input::Flush] {
                 match replica.step(input, self.now, &mut effects) {
                     Ok(()) | Err(strandline_replication::Error::Message { .. }) => {}
+                    Err(_) if replica.replica().is_resuming() => {}
                     Err(error) => panic!("node {id}: {error}"),
                 }
             }

@@ -18,6 +18,7 @@ pub mod member_rules;
 pub mod outdated_files;
 pub mod reads;
 mod recorder;
+pub mod resuming;
 pub mod script;
 pub mod slow_disks;
 mod steps;
@@ -308,7 +309,8 @@ impl Cluster {
         let mut result = replica.step(event, &mut output);
         node.disk_tasks.extend(output.disk_tasks.drain(..));
         while !node.is_disk_stalled
-            && !matches!(&result, Err(error) if !matches!(error, Error::Message { .. }))
+            && (node.options.resumes
+                || !matches!(&result, Err(error) if !matches!(error, Error::Message { .. })))
         {
             let Some(task) = node.disk_tasks.pop_front() else { break };
             result = replica.step(Event::DiskDone(task.run()), &mut output).and(result);
@@ -324,6 +326,7 @@ impl Cluster {
             }
             Err(error) => node.stopped = Some(error),
         }
+        node.stopped.take_if(|_| !replica.has_stopped());
         for envelope in output.messages {
             assert_eq!(envelope.from.0, id);
             let bytes = PeerMessage::Raft(envelope).encode(GroupId::FIRST);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use strandline_replication::cluster::Mode;
-use strandline_replication::group::{Delay, Failure, Input, NodeId, Reason, Refusal};
+use strandline_replication::group::{Cause, Delay, Failure, Input, NodeId, Reason, Refusal};
 use strandline_replication::{Event, HUNG_AFTER_US, MembershipChange, Options, ReplicaId, Role};
 
 use super::Cluster;
@@ -207,6 +207,46 @@ pub fn write_without_flushes(slow: &[u64]) -> Vec<(u64, u64, Reason)> {
         groups.rounds(5);
     }
     groups.transfers
+}
+
+/// Makes large writes through node 1 for 10 s, while the stores of the `hung` nodes flush nothing.
+pub fn write_fragments_without_flushes(hung: &[u64]) -> Groups {
+    let mut groups = Groups::start_with(3, &[], Mode::default(), |options| {
+        options.db.engine.memtable_size = 16 << 10;
+        options.fragment_len = 1000;
+    });
+    groups.transfer(1);
+    groups.transfers.clear();
+
+    groups.without_work.extend(hung);
+    for number in 0..10_u8 {
+        groups.propose(1, &[&vec![number; 20_000]]);
+        groups.rounds(100);
+    }
+    groups
+}
+
+/// A leader whose flushes hang hands over, although a large write excuses other waits.
+pub fn hang_the_leader_in_a_large_write() {
+    let groups = write_fragments_without_flushes(&[1]);
+    assert!(matches!(groups.transfers[..], [(1, _, Reason::StoreStalled)]));
+    let delays = groups.running[&1].shared().delays(groups.now().steady_us);
+    assert_eq!(delays.cause(), Some(Cause::HungDisk(NodeId(1))));
+}
+
+/// A read that times out on a follower with a slow disk names that disk.
+pub fn blame_a_slow_disk() {
+    let mut groups = start();
+    let diagnosis = |groups: &Groups| {
+        groups.running[&2].shared().delays(groups.now().steady_us).diagnose(Refusal::NoQuorum)
+    };
+    assert_eq!(diagnosis(&groups), Refusal::NoQuorum);
+
+    write_on_slow_disks(&mut groups, 300, [1, 100, 1]);
+    assert_eq!(diagnosis(&groups).to_string(), "the disk of node 2 is slow");
+
+    write_on_slow_disks(&mut groups, 100, [1, 1, 1]);
+    assert_eq!(diagnosis(&groups), Refusal::NoQuorum);
 }
 
 /// A node with a fast disk learns that an election waits for the slow disk of another one.

@@ -1,6 +1,6 @@
 //! Slow disks only slow a group down, and an unhealthy leader hands over.
 
-use strandline_replication::group::{NodeFacts, Reason};
+use strandline_replication::group::{Delay, NodeFacts, Reason};
 
 use crate::common::groups::{Groups, MEMORY_FREE_MIN};
 use crate::common::slow_disks::*;
@@ -70,6 +70,23 @@ fn a_leader_that_is_slow_to_flush_hands_over_to_a_node_that_is_not() {
     assert_eq!(write_without_flushes(&[1, 2]), [(1, 3, Reason::StoreStalled)]);
     assert_eq!(write_without_flushes(&[1, 2, 3]), []);
     assert_eq!(write_without_flushes(&[3]), []);
+}
+
+#[test]
+fn a_large_write_does_not_keep_a_hung_leader_in_office() {
+    hang_the_leader_in_a_large_write();
+}
+
+#[test]
+fn a_large_write_does_not_wait_for_disks_that_all_hang() {
+    let groups = write_fragments_without_flushes(&[1, 2, 3]);
+    assert_eq!(groups.leader(), Some(1));
+    assert!(groups.delayed_us(1, &[Delay::Busy]) + 1_000_000 < groups.now().steady_us);
+}
+
+#[test]
+fn a_slow_disk_is_named_instead_of_the_majority() {
+    blame_a_slow_disk();
 }
 
 #[test]

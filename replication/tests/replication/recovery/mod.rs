@@ -2,3 +2,4 @@
 
 mod lost_files;
 mod rejoin;
+mod resuming;

@@ -110,6 +110,8 @@ pub(crate) struct Mailbox {
     pub(crate) fresh_us: AtomicU64,
     pub(crate) wanted_age: WantedAge,
     pub(crate) has_stopped: AtomicBool,
+    /// Set before `has_stopped` if the replica will try to continue, and cleared after it.
+    pub(crate) is_resuming: AtomicBool,
     /// Set before `has_stopped` if the state machine has panicked.
     pub(crate) has_panicked: AtomicBool,
 }

@@ -3,13 +3,15 @@
 //! A node that is down is dialed twice a second, and anyone can connect at any rate, so logging
 //! every failure would flood the log.
 //!
-//! It also remembers which peers have mismatched settings, such as another secret. A request that
-//! finds no leader can then name that cause (`GroupHandle::explain`).
+//! It also remembers which peers have mismatched settings, such as another secret, and which could
+//! not be dialed for lack of a descriptor. A request that finds no leader can then name that cause
+//! (`GroupHandle::explain`).
 
 use std::collections::BTreeMap;
 use std::mem::{Discriminant, discriminant};
 use std::sync::Mutex;
 
+use rustix::io::Errno;
 use strandline_replication::group::NodeId;
 
 use crate::sync::lock;
@@ -38,6 +40,8 @@ pub(super) struct FailureLog {
     logged: Mutex<BTreeMap<Subject, Vec<Discriminant<Error>>>>,
     /// The last handshake failure with each peer that has no connection.
     faults: Mutex<BTreeMap<NodeId, PeerFault>>,
+    /// The error for each peer whose last dial has found no free descriptor.
+    without_descriptor: Mutex<BTreeMap<NodeId, String>>,
 }
 
 impl FailureLog {
@@ -56,8 +60,15 @@ impl FailureLog {
     /// Logs a failure, as a warning if it is new.
     pub(super) fn report(&self, subject: Subject, error: &Error) {
         let is_new = self.is_new(subject, error);
+        let lacks_descriptor = lacks_descriptor(error);
+        if let Subject::To(peer, _) = subject {
+            let mut peers = lock(&self.without_descriptor);
+            peers.remove(&peer);
+            peers.extend(lacks_descriptor.then(|| (peer, error.to_string())));
+        }
+
         if let Subject::To(peer, _) = subject
-            && error.is_unreachable()
+            && (error.is_unreachable() || lacks_descriptor)
         {
             // The process that had the wrong settings has ended.
             lock(&self.faults).remove(&peer);
@@ -94,7 +105,13 @@ impl FailureLog {
         lock(&self.logged).remove(&subject);
         if let Subject::To(peer, _) = subject {
             lock(&self.faults).remove(&peer);
+            lock(&self.without_descriptor).remove(&peer);
         }
+    }
+
+    pub(super) fn lack_of_descriptors(&self, peer: NodeId) -> Option<String> {
+        let error = lock(&self.without_descriptor).get(&peer)?.clone();
+        Some(format!("this node has no free file descriptor to reach its peers: {error}"))
     }
 
     /// Returns what differs, for each peer with which the last handshake has failed.
@@ -114,9 +131,34 @@ impl FailureLog {
     }
 }
 
+/// Whether this process, or its whole system, has too many open files.
+fn lacks_descriptor(error: &Error) -> bool {
+    let (Error::Io { source, .. } | Error::UserKey(source)) = error else { return false };
+    match Errno::from_io_error(source) {
+        #[cfg(unix)]
+        Some(Errno::NFILE) => true,
+        errno => errno == Some(Errno::MFILE),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lack_of_descriptors_is_this_nodes_fault_until_a_dial_gets_further() {
+        let failures = FailureLog::default();
+        let peer = NodeId(2);
+        let subject = Subject::To(peer, Stripe::new(0, 2).unwrap());
+        let lack = || std::io::Error::from(Errno::MFILE);
+        let dial = Error::Io { operation: Error::CONNECT, source: lack() };
+        for error in [dial, Error::UserKey(lack())] {
+            failures.report(subject, &error);
+            assert!(failures.lack_of_descriptors(peer).is_some() && failures.fault(peer).is_none());
+            failures.report(subject, &Error::Timeout { operation: Error::CONNECT });
+            assert_eq!(failures.lack_of_descriptors(peer), None);
+        }
+    }
 
     #[test]
     fn each_kind_of_failure_is_logged_once_per_peer_until_it_connects() {

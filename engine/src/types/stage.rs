@@ -5,47 +5,62 @@
 
 use std::collections::VecDeque;
 
-use super::SLOW_AFTER_US;
-use crate::{HUNG_AFTER_US, Index};
+use crate::Index;
+
+/// Work that has waited for this many microseconds is delayed.
+pub const SLOW_AFTER_US: u64 = 100_000;
+
+/// A disk that has completed no operation for this many microseconds counts as hung. Until then it
+/// is only slow, and requests wait for it.
+pub const HUNG_AFTER_US: u64 = 5_000_000;
 
 /// The most samples of the log's end. Later entries count as being as old as the last sample.
 const SAMPLES_MAX: usize = 1024;
 
 /// How far a stage has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::group) struct Position {
+pub struct Position {
     /// The last entry of the log.
-    pub(in crate::group) last: Index,
+    pub last: Index,
     /// The last entry that has passed the stage.
-    pub(in crate::group) done: Index,
+    pub done: Index,
     /// Changes with each smaller step, such as one of the syncs that a new segment needs.
-    pub(in crate::group) steps: u64,
+    pub steps: u64,
     /// Whether something other than an entry waits for the stage, such as a vote.
-    pub(in crate::group) has_other_work: bool,
+    pub has_other_work: bool,
+}
+
+impl Position {
+    /// The position of work without entries, which has `steps` for as long as it is awaited.
+    pub fn of_steps(steps: Option<u64>) -> Self {
+        Self { steps: steps.unwrap_or(0), has_other_work: steps.is_some(), ..Self::default() }
+    }
 }
 
 /// The present wait for a stage. Both times are 0 if nothing waits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::group) struct Wait {
+pub struct Wait {
     /// The age of the oldest work.
-    pub(in crate::group) waited_us: u64,
+    pub waited_us: u64,
     /// The part of that time which has passed since the stage last made progress.
-    pub(in crate::group) silent_us: u64,
+    pub silent_us: u64,
 }
 
 impl Wait {
     /// Whether the stage holds work up, but still makes progress.
-    pub(in crate::group) fn is_slow(self) -> bool {
+    pub fn is_slow(self) -> bool {
         self.waited_us >= SLOW_AFTER_US && !self.is_hung()
     }
 
-    pub(in crate::group) fn is_hung(self) -> bool {
+    /// Whether the stage has made no progress for [`HUNG_AFTER_US`].
+    pub fn is_hung(self) -> bool {
         self.silent_us >= HUNG_AFTER_US
     }
 }
 
+/// Finds the [`Wait`] for one stage from a series of its positions.
 #[derive(Debug, Default)]
-pub(super) struct Stage {
+pub struct Stage {
     /// The end of the log whenever it was seen to have grown, and that time. Oldest first.
     samples: VecDeque<(Index, u64)>,
     other_work_since_us: Option<u64>,
@@ -55,7 +70,7 @@ pub(super) struct Stage {
 
 impl Stage {
     /// Takes the position at `now_us` on the steady clock.
-    pub(super) fn observe(&mut self, position: Position, now_us: u64) -> Wait {
+    pub fn observe(&mut self, position: Position, now_us: u64) -> Wait {
         let Position { last, done, steps, has_other_work } = position;
         let previous = std::mem::replace(&mut self.previous, position);
         if (done, steps) != (previous.done, previous.steps) {
