@@ -116,7 +116,8 @@ pub trait Machine: Send + Sync + 'static {
     /// [`CommandError::Panicked`].
     ///
     /// If the node's storage fails under a call of `tx`, the result is discarded, whatever it is. The
-    /// same holds for an error after this version has failed to decode or to rewrite a stored value.
+    /// same holds for an error after this version has failed to decode or to rewrite a stored value,
+    /// and for a handle whose keyspace was [replaced](Db::swap_keyspaces).
     /// Another node then takes over and runs the command. If none can, the caller gets the error, or
     /// for a failure of the storage [`Error::Unavailable`]. A local store returns the storage error.
     ///
@@ -410,13 +411,14 @@ fn conclude(
     };
 
     // A machine that succeeds has dealt with any value that it could not decode.
+    let obstacle = obstacle.filter(|obstacle| matches!(obstacle, Obstacle::StaleHandle));
     let batch = tx.into_command_batch();
     let len = batch.size();
     if len > WRITES_LEN_MAX {
         let reason = format!("its writes have {len} bytes, and the limit is {WRITES_LEN_MAX}");
         return (Err(CommandError::TooLarge(reason).into()), None);
     }
-    (Ok(Effect { write: batch.into_write(), reply }), None)
+    (Ok(Effect { write: batch.into_write(), reply }), obstacle)
 }
 
 /// Decodes a command. Unless it `is_older` than the machine, this refuses one with a field that the

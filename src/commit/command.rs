@@ -19,6 +19,7 @@ use std::time::Duration;
 use strandline_disk::runtime::Runtime;
 use strandline_engine as engine;
 use strandline_engine::View;
+use strandline_engine::monitoring::Requests;
 
 use super::{Write, lock};
 use crate::keys::overlay::{Layered, Overlay};
@@ -95,6 +96,11 @@ pub(crate) enum Obstacle {
     /// stored field.
     #[error("its program may be outdated: {}", without_data(.0))]
     Outdated(Error),
+    /// Another keyspace has taken the name of one of the machine's handles.
+    #[error(
+        "its machine has a handle of a keyspace that was replaced, and must be registered again"
+    )]
+    StaleHandle,
     #[error("its storage has failed under a command: {0}")]
     StorageFault(Error),
 }
@@ -116,6 +122,7 @@ impl Obstacle {
             Error::WrongType { .. } | Error::UnknownField { .. } => {
                 Some(Self::Outdated(error.clone()))
             }
+            Error::KeyspaceReplaced { .. } => Some(Self::StaleHandle),
             Error::Corruption(_)
             | Error::Storage(_)
             | Error::DiskFull(_)
@@ -147,7 +154,7 @@ pub(crate) struct Effect {
 /// The result of running one command on a machine.
 pub(crate) struct CommandResult {
     pub result: Result<Effect, Failure>,
-    /// Set if the command has failed because of this node.
+    /// Set if the command has failed because of this node, or has used a stale handle.
     pub obstacle: Option<Obstacle>,
     pub took_ms: u64,
 }
@@ -171,6 +178,7 @@ pub(crate) struct MachineSlot {
     apply: Mutex<Option<Arc<Apply>>>,
     has_run: Condvar,
     time_floor: TimeFloor,
+    requests: Requests,
 }
 
 impl MachineSlot {
@@ -184,7 +192,13 @@ impl MachineSlot {
         }
 
         *slot = Some(Arc::new(apply));
+        self.requests.clear_failure();
         Ok(())
+    }
+
+    /// Returns the commands of a store in which no other node can take them over.
+    pub(crate) fn requests(&self) -> &Requests {
+        &self.requests
     }
 
     /// Calls `act` if there is no machine, and lets none be registered meanwhile.

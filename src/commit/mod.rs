@@ -165,3 +165,15 @@ impl Write {
         size_of::<Self>() + action + self.reads.as_ref().map_or(0, |reads| reads.set.size())
     }
 }
+
+/// Records the outcome of a request for the health of its store. An error that the request itself
+/// has caused says nothing about that.
+#[inline]
+pub(crate) fn note_outcome<T>(requests: &engine::monitoring::Requests, outcome: &crate::Result<T>) {
+    use crate::Error::{Storage, Unavailable, Unknown};
+    match outcome {
+        Ok(_) => requests.clear_failure(),
+        Err(error @ (Unavailable(_) | Unknown | Storage(_))) => requests.note_failure(error),
+        Err(_) => {}
+    }
+}

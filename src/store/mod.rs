@@ -417,7 +417,11 @@ impl Store {
 
     /// Counts the outcome of a commit.
     #[inline]
-    pub(crate) fn end_commit(&self, timer: Timer, outcome: Result<Position>) -> Result<Position> {
+    pub(crate) fn end_commit(
+        &self,
+        timer: Timer<'_>,
+        outcome: Result<Position>,
+    ) -> Result<Position> {
         self.monitor.end_commit(timer, &outcome);
         if self.is_purger_resting.load(Ordering::Relaxed) && outcome.is_ok() {
             self.wake_purger();
@@ -453,7 +457,7 @@ impl Store {
 
     pub(crate) async fn commit_async(&self, write: impl Into<Arc<Write>>) -> Result<Position> {
         let write = write.into();
-        let timer = self.monitor.begin_commit(&write);
+        let timer = self.monitor.begin_commit(&write).without_wait();
         self.end_commit(timer, self.commit_uncounted_async(write).await)
     }
 

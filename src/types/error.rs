@@ -180,7 +180,7 @@ pub enum Error {
     #[error(transparent)]
     Incompatible(StorageError),
     /// The disk or the operating system failed. A write that returns this error may or may not take
-    /// effect. A local store resumes by itself once the disk works again. After a later write has
+    /// effect. The store resumes by itself once the disk works again. After a later write has
     /// succeeded, or after reopening, read to find out.
     #[error(transparent)]
     Storage(StorageError),

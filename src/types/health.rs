@@ -56,13 +56,20 @@ pub enum ProblemKind {
     DiskFull,
     /// Less than a tenth of the disk is free, and less than 256 MiB or the size of the store.
     DiskLow,
-    /// Most syncs take 250 ms or more, or one has taken 3 seconds.
+    /// Most syncs take 250 ms or more, one has taken 3 seconds, or requests wait for a slow disk. It
+    /// is critical once the disk has completed nothing for 5 seconds.
     DiskSlow,
     /// The store is on a mount that is [known to drop
     /// syncs](crate::Statistics::durability_warning).
     DiskNotDurable,
-    /// Writers are stopped until flushes or compactions catch up.
+    /// Flushes or compactions have stopped the writers, have limited them to less than 1 MiB/s, or
+    /// have slowed them and made no progress for 5 seconds.
     WritesStalled,
+    /// Requests have waited for 5 seconds, or have just failed, and no critical problem explains
+    /// that. A failure counts for 15 seconds, unless a request of its kind succeeds.
+    RequestsFailing,
+    /// This node cannot reach another one, because its process has no free file descriptor.
+    OutOfDescriptors,
     /// A clock differs by a second or more from the store's time, or was set back in the last
     /// minute.
     ClockWrong,
@@ -206,6 +213,8 @@ impl fmt::Display for ProblemKind {
             Self::DiskSlow => "disk-slow",
             Self::DiskNotDurable => "disk-not-durable",
             Self::WritesStalled => "writes-stalled",
+            Self::RequestsFailing => "requests-failing",
+            Self::OutOfDescriptors => "out-of-descriptors",
             Self::ClockWrong => "clock-wrong",
             Self::NoLeader => "no-leader",
             Self::NodeDown => "node-down",

@@ -49,7 +49,8 @@ pub struct Statistics {
     /// The commits that have failed and may take effect nevertheless, with
     /// [`Error::Unknown`](crate::Error::Unknown) or [`Error::Storage`](crate::Error::Storage).
     pub unknown_outcomes: u64,
-    /// The commits that have failed with any other error.
+    /// The commits that have failed with any other error, and the commands that have returned an
+    /// error or panicked.
     pub failed_commits: u64,
     /// The time that the successful commits took in total. Above 64 commits a second, it and the
     /// percentiles are estimated from a sample.

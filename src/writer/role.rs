@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use strandline_disk::Disk;
 use strandline_disk::runtime::{Runtime, Wait};
+use strandline_engine::monitoring::{Faults, Requests};
 use strandline_engine::{Engine, Entry, EntryKind, Epochs, GroupId, Index, KeyspaceId, View};
 
 use super::key_lock::Reach;
@@ -249,6 +250,16 @@ pub(crate) trait Role: Any + Send + Sync {
         None
     }
 
+    /// Returns the record of the calls that catch up, if they can wait or fail.
+    fn catch_ups(&self) -> Option<&Requests> {
+        None
+    }
+
+    /// Returns the wait of the oldest request for other nodes, as [`Requests::waited_us`] does.
+    fn waited_us(&self, _now_us: u64) -> Option<u64> {
+        None
+    }
+
     /// Reads what another process has written to the store's files. It may replace `writer` by one
     /// with a newly recovered engine.
     fn follow_files(self: Arc<Self>, _writer: &Mutex<Arc<Writer>>) -> Result<()> {
@@ -363,6 +374,11 @@ pub(crate) trait Role: Any + Send + Sync {
     // The cluster.
 
     fn leadership(&self) -> Result<Leadership>;
+
+    /// Returns the faults of the store, if the role knows more of them than the engine.
+    fn faults(&self) -> Option<Faults> {
+        None
+    }
 
     /// Returns whether this process decides the order of writes.
     fn is_leader(&self) -> bool {

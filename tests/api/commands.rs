@@ -327,6 +327,80 @@ fn lead(nodes: &[Db], position: usize) {
     });
 }
 
+/// Regression: the leader failed every command, kept leading, and was healthy.
+#[test]
+fn a_leader_whose_machine_has_a_replaced_keyspace_gives_way_until_it_has_a_current_one() {
+    let cluster = Cluster::new(3);
+    let nodes = three_nodes(&cluster);
+    let stale = register(&nodes[0]);
+    replace_counts(&nodes[0]);
+    let _current = [&nodes[1], &nodes[2]].map(register);
+
+    assert_eq!(stale.execute(&Op::Add).unwrap().0, 8);
+    assert_ne!(leader(&nodes).0, 0);
+    assert!(impairment_of(&nodes[1], 1).contains("replaced"));
+    await_problem(&nodes[0], ProblemKind::NodeImpaired, Some((Severity::Warning, Some(1))));
+
+    drop(stale);
+    let _renewed = register(&nodes[0]);
+    for db in &nodes {
+        await_problem(db, ProblemKind::NodeImpaired, None);
+    }
+}
+
+#[test]
+fn a_local_store_whose_machine_has_a_replaced_keyspace_is_unwell_until_it_has_a_current_one() {
+    let db = Db::temporary().unwrap();
+    let stale = register(&db);
+    replace_counts(&db);
+    assert!(stale.execute(&Op::Add).is_err());
+    assert_eq!(db.health().problems[0].kind, ProblemKind::NodeImpaired);
+
+    drop(stale);
+    let current = register(&db);
+    assert!(db.health().is_ok(), "{}", db.health());
+    assert_eq!(current.execute(&Op::Add).unwrap().0, 8);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_local_store_is_unwell_while_a_command_hangs() {
+    let db = Db::temporary().unwrap();
+    let counter = register(&db);
+    std::thread::scope(|scope| {
+        let gate = Gate::new();
+        let op = Op::Wait(gate.path());
+        scope.spawn(move || counter.execute(&op).unwrap());
+        await_problem(&db, ProblemKind::RequestsFailing, Some((Severity::Warning, None)));
+        gate.open();
+    });
+    assert!(db.health().is_ok(), "{}", db.health());
+}
+
+/// Replaces the keyspace of `Counter` by one in which the count is 7.
+fn replace_counts(db: &Db) {
+    db.typed_keyspace::<u8, u64>("converted").unwrap().put(0, 7).unwrap();
+    db.swap_keyspaces("counts", "converted").unwrap();
+}
+
+#[test]
+fn a_command_that_fails_is_counted_as_failed_and_leaves_its_store_well() {
+    let cluster = Cluster::new(1);
+    for db in [Db::temporary().unwrap(), cluster.open(1)] {
+        let counter = register(&db);
+        let before = db.statistics().unwrap();
+        assert!(counter.execute(&Op::Panic).is_err());
+        assert!(block_on(counter.execute_async(&Op::Panic)).is_err());
+        assert!(counter.execute(&Op::Fail).is_err());
+        counter.execute(&Op::Add).unwrap();
+
+        let after = db.statistics().unwrap();
+        assert_eq!(after.commits - before.commits, 1);
+        assert_eq!(after.failed_commits - before.failed_commits, 3);
+        assert!(db.health().is_ok(), "{}", db.health());
+    }
+}
+
 /// Waits until `db` lists a node as impaired, and returns the reason.
 fn impairment_of(db: &Db, node: u64) -> String {
     wait_for(|| {

@@ -562,7 +562,9 @@ impl Transaction {
         // and its writes.
         if self.term.is_some() {
             let id = keyspace.id_in(self.store())?;
-            keyspace.check_binding(Some(&open.snapshot.view))?;
+            self.note_if_recreated(keyspace, id);
+            let bound = keyspace.check_binding(Some(&open.snapshot.view));
+            bound.inspect_err(|error| self.note_error(error))?;
             if let (Edit::Put(..), Some(types)) = (&edit, keyspace.unrecorded()) {
                 let recorded = types.record_in(self, id, keyspace.name());
                 recorded.inspect_err(|error| self.note_error(error))?;
@@ -729,6 +731,18 @@ impl Transaction {
     /// Notes an error that the program is about to get.
     pub(super) fn note_error(&self, error: &Error) {
         lock(&self.workspace).note_error(error);
+    }
+
+    /// In a command, notes a handle whose keyspace was dropped, and whose name another one has. It
+    /// reports the drop, but a node with a newer handle could run the command.
+    pub(super) fn note_if_recreated<K, V>(&self, keyspace: &Keyspace<K, V>, id: KeyspaceId) {
+        if self.term.is_some()
+            && let Ok(view) = self.engine_view()
+            && !view.has_keyspace(id)
+            && view.keyspace(keyspace.name()).is_some()
+        {
+            self.note_error(&Error::KeyspaceReplaced { name: keyspace.name().into() });
+        }
     }
 
     /// Records the binding of a handle through which the transaction reads.

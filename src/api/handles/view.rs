@@ -90,7 +90,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
         }
 
         let id = view.id()?;
-        let key = key.to_key()?;
+        let key = view.keyspace.layout().row_key(key.to_key()?);
         let has_row = match view.source {
             Source::Latest => view.latest(id)?.0.value_len(id, &key)?.is_some(),
             Source::Snapshot(snapshot) => {
@@ -368,30 +368,34 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     }
 
     fn id(&self) -> Result<KeyspaceId> {
-        self.keyspace.id_in(match self.source {
-            Source::Latest => self.keyspace.store(),
-            Source::Snapshot(snapshot) => snapshot.store(),
-            Source::Transaction(tx) => tx.store(),
-        })
+        match self.source {
+            Source::Latest => self.keyspace.id_in(self.keyspace.store()),
+            Source::Snapshot(snapshot) => self.keyspace.id_in(snapshot.store()),
+            Source::Transaction(tx) => self
+                .keyspace
+                .id_in(tx.store())
+                .inspect(|id| tx.note_if_recreated(self.keyspace, *id)),
+        }
     }
 
     /// Fails if the handle is stale. This follows the read, for which a replica has caught up.
     fn check_binding(&self) -> Result<()> {
-        self.keyspace.check_binding(match self.source {
-            Source::Latest => None,
+        match self.source {
+            Source::Latest => self.keyspace.check_binding(None),
             Source::Snapshot(snapshot) => {
                 if let Some(bystander) = snapshot.bystander()
                     && let Some(binding) = self.keyspace.binding()
                 {
                     bystander.record_binding(binding);
                 }
-                Some(snapshot.engine_view()?)
+                self.keyspace.check_binding(Some(snapshot.engine_view()?))
             }
             Source::Transaction(tx) => {
                 tx.record_binding(self.keyspace.binding());
-                Some(tx.engine_view()?)
+                let bound = self.keyspace.check_binding(Some(tx.engine_view()?));
+                bound.inspect_err(|error| tx.note_error(error))
             }
-        })
+        }
     }
 
     /// Returns the latest state and the time of its reads. Unlike a [`Snapshot`], this allocates

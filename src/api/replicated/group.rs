@@ -54,7 +54,8 @@ pub struct Status {
     pub lag_bytes: Vec<(u64, u64)>,
     /// The active [cluster version](Group::raise_cluster_version), unless this node is fenced.
     pub cluster_version: Option<u32>,
-    /// The error that has stopped this replica, if any. Reopen the store once its cause is fixed.
+    /// The error that has stopped this replica, if any. After an error of the disk, it resumes
+    /// by itself within a minute of the error's end.
     pub failure: Option<String>,
     /// The running nodes that cannot run the commands of a [`Machine`](crate::Machine), each with the
     /// reason. They pass the leadership on if another node can run more. A node is listed until it

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use strandline_engine::Index;
 
-use crate::commit::command::{Command, Context, Effect, MachineSlot, PendingWrites};
+use crate::commit::command::{Command, Context, Effect, MachineSlot, Obstacle, PendingWrites};
 use crate::commit::{Write, lock};
 use crate::keys::overlay::Layered;
 use crate::writer::Writer;
@@ -66,11 +66,19 @@ impl LocalCommands {
     ) -> Result<Option<Write>> {
         let sender_version = command.version();
         let context = Context { state, now_ms, term: LOCAL_TERM, sender_version, progress: None };
-        let (write, reply) =
-            match machine.run(command.bytes(), context).ok_or(Error::Closed)?.result {
-                Ok(Effect { write, reply }) => (Some(write), Ok(reply)),
-                Err(failure) => (None, Err(failure)),
-            };
+        let _in_flight = machine.requests().begin();
+        let run = machine.run(command.bytes(), context).ok_or(Error::Closed)?;
+        match &run.obstacle {
+            // The commit fails with that error.
+            Some(Obstacle::StorageFault(_)) => {}
+            Some(obstacle) => machine.requests().note_failure(obstacle),
+            None => machine.requests().clear_failure(),
+        }
+
+        let (write, reply) = match run.result {
+            Ok(Effect { write, reply }) => (Some(write), Ok(reply)),
+            Err(failure) => (None, Err(failure)),
+        };
         command.answer(reply);
 
         let write = write.filter(|write| !write.is_empty());

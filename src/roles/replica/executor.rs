@@ -21,8 +21,8 @@
 //! 2. The next round waits until all earlier entries are applied.
 //! 3. That round starts from the request handler's state, and predicts again.
 //!
-//! A command is postponed too if this node is *impaired*: it has no machine, its machine is too old,
-//! or its storage has failed. The group then transfers the leadership, and the sender's next attempt
+//! A command is postponed too if this node is *impaired*: it has no machine, its machine is too old
+//! or has a stale handle, or its storage has failed. The group then transfers the leadership, and the sender's next attempt
 //! reaches the successor. Only if no node can take over does the command fail.
 
 use std::sync::Arc;
@@ -192,7 +192,7 @@ impl CommandExecutor {
 
         if let Some(obstacle) = &run.obstacle {
             let impairment = match obstacle {
-                Obstacle::Outdated(_) => Impairment::Outdated,
+                Obstacle::Outdated(_) | Obstacle::StaleHandle => Impairment::Outdated,
                 Obstacle::StorageFault(_) => Impairment::StorageFault,
             };
             if health.report(impairment, &obstacle.to_string()) {

@@ -180,7 +180,8 @@ impl RequestHandler {
         changes: &mut Changes<'_>,
     ) -> engine::Result<()> {
         self.command_time_ms = self.command_time_ms.max(UNTIMED + 1);
-        upkeep::open_session(&mut lock(&self.state.sessions), kind, entry, changes)
+        lock(&self.state.sessions)
+            .undoing_if(true, |all| upkeep::open_session(all, kind, entry, changes))
     }
 
     /// Handles one attempt of a request.
@@ -201,7 +202,8 @@ impl RequestHandler {
         };
 
         let mut sessions = lock(&self.state.sessions);
-        match (sessions.standing(&label), &body) {
+        let standing = sessions.standing(&label);
+        match (standing, &body) {
             (Standing::Early, _) => {
                 return skip(changes, Reply::plain(Outcome::Early, entry.index));
             }
@@ -211,7 +213,14 @@ impl RequestHandler {
             }
             _ => {}
         }
-        if let Some(reply) = sessions.begin(entry.index, &label, changes)? {
+
+        // A read can fail, and the entry is then applied again, so the session must not change first.
+        let verdict =
+            if standing == Standing::Past { DONE } else { self.judge(&body, time_ms, changes)? };
+        let may_fail = sessions.may_fail_midway(&label);
+        if let Some(reply) =
+            sessions.undoing_if(may_fail, |all| all.begin(entry.index, &label, changes))?
+        {
             return skip(changes, reply);
         }
 
@@ -219,7 +228,8 @@ impl RequestHandler {
             self.command_time_ms = self.command_time_ms.min(UNTIMED + 1);
             self.state.machine.time_floor().clear();
         }
-        let (outcome, detail) = self.execute(body, time_ms, changes)?;
+        let (outcome, detail) =
+            if verdict == DONE { self.execute(body, changes)? } else { verdict };
         let reply = Reply { detail, ..Reply::plain(outcome, entry.index) };
 
         // The reply is saved atomically with the writes, so no crash or snapshot can separate
@@ -229,41 +239,37 @@ impl RequestHandler {
         if outcome == Outcome::Done { Ok(reply) } else { skip(changes, reply) }
     }
 
-    fn execute(
+    /// Decides whether the writes of a request may be applied.
+    fn judge(
         &self,
-        body: Body<'_>,
+        body: &Body<'_>,
         time_ms: u64,
-        changes: &mut Changes<'_>,
+        changes: &Changes<'_>,
     ) -> engine::Result<Verdict> {
-        let validate = |proof: &[u8], batch: &[u8], changes: &Changes<'_>| {
-            self.state.validate(proof, batch, time_ms, changes, || view_before(changes), None)
+        let (proof, batch) = match *body {
+            Body::Write { proof, batch } => (proof, batch),
+            Body::Result { outcome: Outcome::Done, batch, .. } => (&[][..], batch),
+            Body::Ingest { proof, .. } => (proof, &[][..]),
+            _ => return Ok(DONE),
         };
-        let (proof, batch, command_reply) = match body {
-            Body::Write { proof, batch } => (proof, batch, None),
-            Body::Result { outcome: Outcome::Done, detail, batch } => {
-                (&[][..], batch, Some(detail))
-            }
+        self.state.validate(proof, batch, time_ms, changes, || view_before(changes), None)
+    }
+
+    /// Executes a request that [`judge`](Self::judge) has passed.
+    fn execute(&self, body: Body<'_>, changes: &mut Changes<'_>) -> engine::Result<Verdict> {
+        let (batch, command_reply) = match body {
+            Body::Write { batch, .. } => (batch, None),
+            Body::Result { outcome: Outcome::Done, detail, batch } => (batch, Some(detail)),
             Body::Result { outcome, detail, .. } => return Ok((outcome, detail.into())),
             Body::Claim { id, length_ms, claim } => return Ok(self.announce(id, length_ms, claim)),
             Body::ResetTime => return Ok(DONE),
-            Body::Keyspace(command) => return self.change_keyspaces(command, changes),
-            Body::Ingest { proof, command } => {
-                let verdict = validate(proof, &[], changes)?;
-                return if verdict == DONE {
-                    self.change_keyspaces(command, changes)
-                } else {
-                    Ok(verdict)
-                };
+            Body::Keyspace(command) | Body::Ingest { command, .. } => {
+                return self.change_keyspaces(command, changes);
             }
             Body::Command { .. } => {
                 return Err(malformed("a command was logged without its result".into()));
             }
         };
-
-        let verdict = validate(proof, batch, changes)?;
-        if verdict != DONE {
-            return Ok(verdict);
-        }
         changes.put_command_end(batch)?;
 
         let is_faulty = canary!("library/recent-deletions-ignored");
@@ -387,9 +393,8 @@ impl group::Application for RequestHandler {
                 Reply { position, ..answer }.encode_into(reply.bytes);
                 Ok(())
             }
-            OPEN_ANONYMOUS_SESSION if is_own_log() => {
-                lock(&self.state.sessions).open(SessionKind::Bitmap, entry.index, 0, changes)
-            }
+            OPEN_ANONYMOUS_SESSION if is_own_log() => lock(&self.state.sessions)
+                .undoing_if(true, |all| all.open(SessionKind::Bitmap, entry.index, 0, changes)),
             OPEN_SESSION if is_own_log() => self.open_session(SessionKind::Bitmap, entry, changes),
             OPEN_ORDERED_SESSION if is_own_log() => {
                 if let Some(random) = owner_that_wants_epochs(entry.command) {
@@ -397,11 +402,14 @@ impl group::Application for RequestHandler {
                 }
                 self.open_session(SessionKind::Ordered, entry, changes)
             }
-            UPKEEP if is_own_log() => {
-                upkeep::release(&mut lock(&self.state.sessions), entry, changes)
-            }
+            UPKEEP if is_own_log() => lock(&self.state.sessions)
+                .undoing_if(true, |all| upkeep::release(all, entry, changes)),
             _ => Err(malformed(format!("another program wrote the log up to {}", entry.index))),
         }
+    }
+
+    fn can_repeat(&self) -> bool {
+        true
     }
 
     fn executor(&self) -> Option<Box<dyn group::Executor>> {

@@ -62,7 +62,7 @@ pub(crate) trait Host: Send + Sync {
     fn spare_voters(&self) -> usize {
         1
     }
-    /// Returns the leader, unless the replica has failed.
+    /// Returns the leader, unless the replica has failed for good.
     fn leadership(&self) -> Result<Leadership>;
 
     /// Returns the delays, such as slow work, that are signs of progress and extend a timeout.
@@ -150,6 +150,15 @@ impl RealHost {
         &self.group
     }
 
+    /// Returns the [failure](Host::failure), unless the replica may resume. Feeds outlast that.
+    fn lasting_failure(&self) -> Option<Error> {
+        let failure = self.failure()?;
+        let cluster = self.group.status().cluster.expect("the group is replicated");
+        let may_pass =
+            matches!(failure, Error::Storage(_)) && (cluster.is_resuming || !cluster.has_stopped);
+        (!may_pass).then_some(failure)
+    }
+
     pub(super) fn close(&self) -> Result<()> {
         Ok(if self.owns_node { self.node.close() } else { self.group.close() }?)
     }
@@ -203,7 +212,7 @@ impl Host for RealHost {
         if self.group.is_witness() {
             return Err(node::Error::from(Refusal::Witness).into());
         }
-        self.failure().map_or_else(|| Ok(self.group.committed_in_log()), Err)
+        self.lasting_failure().map_or_else(|| Ok(self.group.committed_in_log()), Err)
     }
 
     fn apply_backlog(&self) -> u64 {
@@ -217,13 +226,13 @@ impl Host for RealHost {
     }
 
     fn leadership(&self) -> Result<Leadership> {
-        if let Some(failure) = self.failure() {
+        if let Some(failure) = self.lasting_failure() {
             return Err(failure);
         }
 
         let status = self.group.status();
         let cluster = status.cluster.expect("the group is replicated");
-        if cluster.has_stopped {
+        if cluster.has_stopped && !cluster.is_resuming {
             return Err(node::Error::from(Refusal::Stopped).into());
         }
 

@@ -39,6 +39,7 @@ use std::time::Duration;
 
 use strandline_disk::runtime::block_on;
 use strandline_engine as engine;
+use strandline_engine::monitoring::Requests;
 use strandline_node as node;
 use strandline_node::Refusal;
 use strandline_node::cluster::ChangeError;
@@ -47,7 +48,7 @@ use self::format::WRITE_LEN_MAX;
 use self::handler::HandlerState;
 use self::host::{Host, RealHost};
 use self::proposer::{Proposer, Ticket};
-use crate::commit::{Action, Write, lock};
+use crate::commit::{Action, Write, lock, note_outcome};
 use crate::state::positions::Positions;
 use crate::{Error, Result, StorageError};
 
@@ -57,13 +58,15 @@ pub(crate) struct ReplicatedLog {
     handler: Arc<HandlerState>,
     /// The proposer's thread. It is `None` once the replica is closed, and in a cluster test.
     thread: Mutex<Option<JoinHandle<()>>>,
+    /// The reads that wait until this node is current.
+    reads: Requests,
 }
 
 impl ReplicatedLog {
     /// The caller must [run](Proposer::run) the proposer.
     pub(crate) fn new(proposer: Arc<Proposer>, handler: Arc<HandlerState>) -> Self {
         proposer.positions.follow(&handler.epochs);
-        Self { proposer, handler, thread: Mutex::default() }
+        Self { proposer, handler, thread: Mutex::default(), reads: Requests::default() }
     }
 
     pub(crate) fn start(proposer: Arc<Proposer>, handler: Arc<HandlerState>) -> Result<Self> {
@@ -112,9 +115,15 @@ impl ReplicatedLog {
     /// Waits until this node has every write that was acknowledged more than `max_age` ago.
     pub(crate) fn catch_up_within(&self, max_age: Duration) -> Result<()> {
         // The host has its own timeout.
-        block_on(Duration::MAX, self.host().catch_up(max_age))
-            .ok_or(Error::Closed)?
-            .map_err(|error| self.mention_full_disk(error))
+        block_on(Duration::MAX, self.read(max_age)).ok_or(Error::Closed)?
+    }
+
+    async fn read(&self, max_age: Duration) -> Result<()> {
+        let _in_flight = self.reads.begin();
+        let read = self.host().catch_up(max_age).await;
+        let read = read.map_err(|error| self.mention_full_disk(error));
+        note_outcome(&self.reads, &read);
+        read
     }
 
     /// Adds the likely cause to a timeout. A replica that falls behind for lack of space gets the

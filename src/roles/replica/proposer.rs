@@ -368,6 +368,11 @@ impl Proposer {
         Some((timed_out.checked_sub(self.timeout / 2)?, error))
     }
 
+    /// Returns for how long the oldest write has had no outcome.
+    pub(crate) fn oldest_wait(&self) -> Option<Duration> {
+        lock(&self.queue.state).jobs.front().map(|job| runtime::since(job.submitted))
+    }
+
     pub(crate) fn wait_until_settled(&self, sequence: u64) {
         if let Some(index) = block_on(Duration::MAX, self.finished(sequence)) {
             self.settle(sequence, index);
@@ -612,11 +617,13 @@ impl Proposer {
     /// Prepares the next attempt after a setback, or fails the writes that cannot succeed in time.
     fn recover(&self, setback: Setback) {
         let refusal = match &setback {
+            // If it is the leader that has stopped, another node takes over.
+            Setback::Failed(Failure::Refused(Refusal::Stopped)) => Refusal::NoLeader,
             Setback::Failed(Failure::Refused(refusal)) => refusal.clone(),
             _ => Refusal::NoQuorum,
         };
 
-        // A stopped or removed replica will never learn of a leader.
+        // A stopped or removed replica learns of no leader.
         let has_stopped = self.host.has_stopped();
         let refusal = if has_stopped { Refusal::Stopped } else { refusal };
 

@@ -11,8 +11,10 @@ use std::time::{Duration, Instant};
 use sha2::{Digest, Sha256};
 use strandline_disk::Disk;
 use strandline_disk::runtime::{Runtime, Wait};
+use strandline_engine::monitoring::{Faults, Requests};
 use strandline_engine::{Engine, Entry, EntryKind, Epochs, GroupId, Index, KeyspaceId, View};
 use strandline_node::{NodeId, Refusal};
+use strandline_replication::group::Delay;
 
 use super::format::{Body, INTERNAL, SKIPPED_SLOTS, decode_request, is_request, skipped_key};
 use super::host::{Host, RealHost};
@@ -35,6 +37,8 @@ use crate::{Error, Leadership, Position, Result};
 /// A transaction is compared with at most this many of its process's latest
 /// writes. Comparing each in a full window with all others would take quadratic time.
 const COMPARED_WRITES_MAX: u64 = 256;
+/// A delay of the group explains the wait of a read for this long, which is the default timeout.
+const DELAY_LASTS: Duration = Duration::from_secs(10);
 
 /// Proposes a write that the writer's history does not need.
 fn propose(replica: &ReplicatedLog, write: Arc<Write>) -> Result<Appended> {
@@ -166,10 +170,20 @@ impl Role for ReplicatedLog {
     }
 
     fn catch_up_async(&self) -> Option<Wait<'_, Result<()>>> {
-        Some(Box::pin(async {
-            let outcome = self.host().catch_up(Duration::ZERO).await;
-            outcome.map_err(|error| self.mention_full_disk(error))
-        }))
+        Some(Box::pin(self.read(Duration::ZERO)))
+    }
+
+    fn catch_ups(&self) -> Option<&Requests> {
+        Some(&self.reads)
+    }
+
+    fn waited_us(&self, now_us: u64) -> Option<u64> {
+        // A read times out unless the group is delayed. Otherwise its future is not being polled.
+        let delays = self.host().delays();
+        let excused = delays.since_excused(&Delay::ALL, Duration::ZERO);
+        let is_delayed = delays.cause().is_some() || excused.is_some_and(|ago| ago < DELAY_LASTS);
+        let of_reads = self.reads.waited_us(now_us).filter(|_| is_delayed);
+        of_reads.max(self.proposer.oldest_wait().map(|wait| wait.as_micros() as u64))
     }
 
     fn wall_ms(&self, _: &Runtime) -> u64 {
@@ -296,6 +310,10 @@ impl Role for ReplicatedLog {
 
     fn leadership(&self) -> Result<Leadership> {
         self.host().leadership()
+    }
+
+    fn faults(&self) -> Option<Faults> {
+        Some(self.host().real()?.group().faults())
     }
 
     fn is_leader(&self) -> bool {

@@ -6,7 +6,9 @@ use strandline_disk::runtime;
 use strandline_engine::monitoring::{CERTIFICATE_DAYS_MIN, LAG_BYTES_MAX};
 use strandline_node::cluster::Health;
 use strandline_node::{MemberRole, Node, NodeId, PeerStatus, Status, TICK};
+use strandline_replication::group::Cause;
 
+use super::examiner::DISK_REMEDY;
 use crate::roles::replica::ReplicatedLog;
 use crate::roles::replica::host::RealHost;
 use crate::{Error, Problem, ProblemKind, Severity};
@@ -35,8 +37,14 @@ pub(crate) fn down_members(node: &Node, raft: &Status) -> Vec<u64> {
 }
 
 impl ClusterExaminer {
-    pub(super) fn examine(&mut self, replica: &ReplicatedLog) -> Vec<Problem> {
+    /// `is_held_up` is whether the requests of this node wait or fail.
+    pub(super) fn examine(&mut self, replica: &ReplicatedLog, is_held_up: bool) -> Vec<Problem> {
         let has_leader = match replica.host().leadership() {
+            // The replica's faults include its error, and it hears nothing of its group.
+            Ok(_) if replica.host().has_stopped() => {
+                self.leaderless_since = None;
+                return Vec::new();
+            }
             Ok(leadership) => leadership.leader.is_some(),
             // The replica's faults include this one.
             Err(Error::Storage(_)) => return Vec::new(),
@@ -44,10 +52,15 @@ impl ClusterExaminer {
         };
 
         let mut problems = Vec::from_iter(self.of_leader(has_leader));
+        let cause = replica.host().delays().cause();
+        problems.extend(cause.and_then(|cause| of_cause(cause, replica.host().id(), is_held_up)));
         if let Some(host) = replica.host().real() {
             let raft = host.group().status().cluster.expect("the group is replicated").replica;
             let down = down_members(host.node(), &raft);
-            problems.extend(down.iter().map(|id| of_down_node(host.node(), *id)));
+            match host.node().lack_of_descriptors() {
+                Some(lack) => problems.push(of_descriptors(lack, has_leader)),
+                None => problems.extend(down.iter().map(|id| of_down_node(host.node(), *id))),
+            }
 
             let is_up = |peer: &&PeerStatus| !down.contains(&NodeId::hosting(peer.id).0);
             let peers = raft.peers.iter().filter(is_up);
@@ -60,7 +73,8 @@ impl ClusterExaminer {
 
         for (node, reason) in replica.handler().health.impaired(replica.host().id()) {
             let description = format!("node {node} cannot run commands: {reason}");
-            let remedy = "Register the same version of the machine on every node.";
+            let remedy =
+                "Register the current machine, with newly opened keyspaces, on every node.";
             let kind = ProblemKind::NodeImpaired;
             problems.push(Problem::warning(kind, description, remedy).on(node.0));
         }
@@ -80,6 +94,23 @@ impl ClusterExaminer {
                       majority is lost for good, see `Node::recover`.";
         Some(Problem::new(ProblemKind::NoLeader, severity, description, remedy))
     }
+}
+
+/// A part that is only slow is a problem once it holds requests up.
+fn of_cause(cause: Cause, own: NodeId, is_held_up: bool) -> Option<Problem> {
+    let (node, severity) = match cause {
+        Cause::HungDisk(node) => (node, Severity::Critical),
+        Cause::SlowDisk(node) | Cause::SlowStore(node) if is_held_up => (node, Severity::Warning),
+        Cause::SlowDisk(_) | Cause::SlowStore(_) => return None,
+    };
+    let problem = Problem::new(ProblemKind::DiskSlow, severity, cause.to_string(), DISK_REMEDY);
+    Some(if node == own { problem } else { problem.on(node.0) })
+}
+
+fn of_descriptors(lack: String, has_leader: bool) -> Problem {
+    let severity = if has_leader { Severity::Warning } else { Severity::Critical };
+    let remedy = "Close other files or connections, or raise the limit on open files.";
+    Problem::new(ProblemKind::OutOfDescriptors, severity, lack, remedy)
 }
 
 fn of_down_node(own: &Node, id: u64) -> Problem {

@@ -9,19 +9,21 @@
 //! which it was drawn.
 
 use std::cell::Cell;
-use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crossbeam_utils::CachePadded;
 use strandline_disk::runtime::Runtime;
 use strandline_disk::sync::lock;
+use strandline_engine::monitoring::{COPIES, InFlight, Requests, own_copy};
 use strandline_wal::Histogram;
 
+use crate::commit::command::Command;
+use crate::commit::{Action, Write, note_outcome};
 use crate::{Error, Position, Result};
 
-const COPIES: usize = 16;
 const SAMPLES_PER_STEP: u32 = 64;
 /// At least one in `2^STEPS_MAX` commits is timed.
 const STEPS_MAX: u32 = 8;
@@ -33,8 +35,6 @@ const INCREMENT: u64 = 1_442_695_040_888_963_407;
 thread_local! {
     /// The generator that draws this thread's samples. A fixed stride could miss a pattern.
     static RANDOM: Cell<u64> = const { Cell::new(0) };
-    /// The copy of the count to which this thread adds, or `COPIES` until it has one.
-    static COPY: Cell<usize> = const { Cell::new(COPIES) };
 }
 
 #[derive(Default)]
@@ -48,6 +48,7 @@ pub(crate) struct Commits {
     unknown_outcomes: AtomicU64,
     failures: AtomicU64,
     latencies: Mutex<Latencies>,
+    pub(super) requests: Requests,
 }
 
 /// The times that successful commits took.
@@ -67,7 +68,21 @@ pub(crate) struct Counts {
 }
 
 /// A commit that is in progress.
-pub(crate) enum Timer {
+pub(crate) struct Timer<'a> {
+    sample: Sample,
+    /// A command can have failed although its commit succeeds.
+    command: Option<Arc<Command>>,
+    _in_flight: Option<InFlight<'a>>,
+}
+
+impl Timer<'_> {
+    /// For a future, which may stay unfinished only because its program does not poll it.
+    pub(crate) fn without_wait(self) -> Self {
+        Self { _in_flight: None, ..self }
+    }
+}
+
+enum Sample {
     /// It writes nothing, so its success does not count.
     Empty,
     Untimed,
@@ -84,27 +99,41 @@ impl Commits {
     }
 
     #[inline]
-    pub(super) fn begin(&self, is_empty: bool) -> Timer {
+    pub(super) fn begin(&self, write: &Write) -> Timer<'_> {
+        let command =
+            if let Action::Command(command) = &write.action { Some(command) } else { None };
+
+        // An ingestion takes a time that follows its size, and the engine watches its progress.
+        let _in_flight = (!matches!(write.action, Action::Entry(_))).then(|| self.requests.begin());
+        Timer { sample: self.sample(write.is_empty()), command: command.cloned(), _in_flight }
+    }
+
+    #[inline]
+    fn sample(&self, is_empty: bool) -> Sample {
         let random = RANDOM.get().wrapping_mul(MULTIPLIER).wrapping_add(INCREMENT);
         RANDOM.set(random);
 
         let steps = (self.samples.load(Relaxed) / SAMPLES_PER_STEP).min(STEPS_MAX);
         if is_empty {
-            Timer::Empty
+            Sample::Empty
         } else if random.leading_zeros() < steps {
-            Timer::Untimed
+            Sample::Untimed
         } else {
             self.samples.fetch_add(1, Relaxed);
-            Timer::Timed { began: self.runtime.now(), weight: 1 << steps }
+            Sample::Timed { began: self.runtime.now(), weight: 1 << steps }
         }
     }
 
     #[inline]
-    pub(super) fn end(&self, timer: Timer, outcome: &Result<Position>) {
-        let count = match (outcome, timer) {
-            (Ok(_), Timer::Empty) => return,
-            (Ok(_), Timer::Untimed) => &self.committed[own_copy()],
-            (Ok(_), Timer::Timed { began, weight }) => {
+    pub(super) fn end(&self, timer: Timer<'_>, outcome: &Result<Position>) {
+        if outcome.is_err() || !matches!(timer.sample, Sample::Empty) {
+            note_outcome(&self.requests, outcome);
+        }
+        let count = match (outcome, timer.sample) {
+            (Ok(_), Sample::Empty) => return,
+            (Ok(_), _) if timer.command.is_some_and(|one| one.reply().is_err()) => &self.failures,
+            (Ok(_), Sample::Untimed) => &self.committed[own_copy()],
+            (Ok(_), Sample::Timed { began, weight }) => {
                 self.record(self.runtime.since(began), weight);
                 &self.committed[own_copy()]
             }
@@ -147,16 +176,6 @@ impl Commits {
     }
 }
 
-#[inline]
-fn own_copy() -> usize {
-    static THREADS: AtomicU32 = AtomicU32::new(0);
-
-    if COPY.get() >= COPIES {
-        COPY.set(THREADS.fetch_add(1, Relaxed) as usize % COPIES);
-    }
-    COPY.get()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -164,8 +183,9 @@ mod tests {
     #[test]
     fn few_commits_of_a_burst_are_timed_but_they_stand_for_all() {
         let commits = Commits::default();
+        let write = Write::durable(Action::CreateKeyspace("name".into()));
         for _ in 0..1_000_000 {
-            commits.end(commits.begin(false), &Ok(Position::START));
+            commits.end(commits.begin(&write), &Ok(Position::START));
         }
 
         assert_eq!(commits.counts().commits, 1_000_000);
@@ -173,18 +193,22 @@ mod tests {
         assert!((900_000..1_100_000).contains(&commits.latencies().micros.count()));
 
         commits.restart_sampling();
-        assert!(matches!(commits.begin(false), Timer::Timed { weight: 1, .. }));
+        assert!(matches!(commits.sample(false), Sample::Timed { weight: 1, .. }));
     }
 
     #[test]
     fn each_outcome_has_its_own_count() {
         let commits = Commits::default();
+        let write = Write::durable(Action::CreateKeyspace("name".into()));
         for (error, times) in [(Error::Conflict, 1), (Error::Unknown, 2), (Error::ReadOnly, 3)] {
             for _ in 0..times {
-                commits.end(commits.begin(false), &Err(error.clone()));
+                commits.end(commits.begin(&write), &Err(error.clone()));
             }
         }
-        commits.end(commits.begin(true), &Ok(Position::START));
+        commits.end(
+            commits.begin(&Write::durable(Action::Batch(Default::default()))),
+            &Ok(Position::START),
+        );
 
         let Counts { commits, conflicts, unknown_outcomes, failures, .. } = commits.counts();
         assert_eq!([commits, conflicts, unknown_outcomes, failures], [0, 1, 2, 3]);

@@ -1,4 +1,6 @@
-//! Finds the problems of a store's disk, files and clock.
+//! Finds the problems of a store's requests, disk, files and clock.
+//!
+//! A store whose requests wait or fail always has a problem. The others name the part at fault.
 //!
 //! The thresholds are those of `strandline_engine::monitoring`. An examination reads counters, and
 //! asks the system for the free space. It never waits for a read or a write.
@@ -8,8 +10,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use strandline_disk::{Disk, blocking, runtime};
-use strandline_engine::monitoring::{Faults, Histogram, is_low, slow_sync_ms};
-use strandline_engine::{Engine, GroupId, Index};
+use strandline_engine::monitoring::stage::{HUNG_AFTER_US, Position, Stage};
+use strandline_engine::monitoring::{
+    Faults, Histogram, Requests, WriteWaits, WriteWatch, is_low, slow_sync_ms,
+};
+use strandline_engine::{Engine, GroupId};
 
 use super::TICK;
 use crate::writer::Writer;
@@ -23,6 +28,13 @@ const MEDIAN_LASTS: Duration = Duration::from_secs(5);
 const CLOCK_ERROR_MAX_MS: u64 = 1000;
 /// How long it is reported that the clock was set back.
 const STEP_LASTS: Duration = Duration::from_secs(60);
+/// Requests that have waited for this long are as bad as ones that fail.
+const WAIT_US_MAX: u64 = 60_000_000;
+/// Writers are too slow if 1 MiB takes this long, as for the handover of a leader.
+const THROTTLE_US_MAX: u64 = 1_000_000;
+
+pub(super) const DISK_REMEDY: &str =
+    "Look for other users of the disk, and for its errors in the system's log.";
 
 pub(super) struct Examiner {
     disk: Arc<dyn Disk>,
@@ -30,6 +42,10 @@ pub(super) struct Examiner {
     dir: PathBuf,
     /// `None` in a read-only store, which no job examines regularly.
     trends: Option<Trends>,
+    /// The time of the first examination, from which the waits count.
+    origin: Option<Instant>,
+    writes: WriteWatch,
+    is_watching: bool,
     #[cfg(feature = "replicated")]
     cluster: super::cluster::ClusterExaminer,
 }
@@ -43,8 +59,7 @@ struct Trends {
     syncs: Option<(Histogram, Instant)>,
     /// The median of the latest syncs in microseconds, and when it was found.
     median_us: Option<(u64, Instant)>,
-    /// The durable index, and since when the log has had later entries.
-    unsynced: Option<(Index, Instant)>,
+    log: Stage,
     /// The last reading of the wall clock, and its time.
     wall_ms: Option<(u64, Instant)>,
     /// The last step back of the wall clock, and when it was found.
@@ -57,36 +72,72 @@ impl Examiner {
             disk,
             dir: GroupId::parent_dir(dir),
             trends: sync_interval.map(Trends::new),
+            origin: None,
+            writes: WriteWatch::default(),
+            is_watching: false,
             #[cfg(feature = "replicated")]
             cluster: Default::default(),
         }
     }
 
-    pub(super) fn examine(&mut self, writer: &Writer) -> Vec<Problem> {
-        let faults = faults_of(writer);
+    /// Returns whether the last examination has found something that only a later one can judge.
+    pub(super) fn is_watching(&self) -> bool {
+        self.is_watching
+    }
+
+    pub(super) fn examine(&mut self, writer: &Writer, commits: &Requests) -> Vec<Problem> {
+        let now = runtime::now();
+        let now_us = (now - *self.origin.get_or_insert(now)).as_micros() as u64;
+        let engine = writer.engine();
+        let faults = writer.role().faults().unwrap_or_else(|| faults_of(engine));
         let mut problems = Vec::new();
         if let Some(corruption) = &faults.corruption {
-            let remedy = if writer.role().is_replicated() {
-                "Check the disk. The replica repairs itself if another node has the data."
-            } else {
-                "Check the disk, and run `store-admin verify`. Restore a backup, or copy the \
-                 intact keys into a new store with `salvage`."
-            };
+            let remedy = "Check the disk. A replica repairs itself if another node has the data. \
+                          Otherwise run `store-admin verify`, and restore a backup, or copy the \
+                          intact keys into a new store with `salvage`.";
             problems.push(Problem::critical(ProblemKind::Corruption, corruption, remedy));
         }
 
+        let read_us = engine.disk_reads().waited_us(now_us);
+        problems.extend(of_hung_disk("a read", read_us.unwrap_or(0)));
         if writer.role().check_writable().is_ok() {
-            problems.extend(of_writes(writer.engine(), &faults));
+            let throttle = engine.stats().0.throttle;
+            let waits = self.writes.observe(engine, throttle.rate, now_us);
+            problems.extend(of_writes(engine, &faults, waits, throttle.rate));
+            problems.extend(of_hung_disk("the creation of a file", waits.segment_us));
             problems.extend(self.of_space(&faults));
-            problems.extend(self.of_syncs(writer.engine(), &faults));
-            problems.extend(of_mount(writer.engine()));
+            problems.extend(self.of_syncs(engine, &faults, (now, now_us)));
+            problems.extend(of_mount(engine));
             problems.extend(self.of_clock(writer));
         }
+        problems.extend(writer.machine().requests().failure(now_us).map(|reason| {
+            let description = format!("the store cannot run commands: {reason}");
+            Problem::warning(ProblemKind::NodeImpaired, description, "Register a current machine.")
+        }));
+
+        let mut requests = vec![commits, engine.disk_reads()];
+        requests.extend(writer.role().catch_ups());
+        let waits = [commits, writer.machine().requests()].map(|all| all.waited_us(now_us));
+        let waited_us = waits[0].max(waits[1]).max(read_us).max(writer.role().waited_us(now_us));
         #[cfg(feature = "replicated")]
         if let Some(replica) = writer.role().replica() {
-            problems.extend(self.cluster.examine(replica));
+            let is_held_up = of_requests(&requests, waited_us, now_us).is_some();
+            problems.extend(self.cluster.examine(replica, is_held_up));
         }
-        problems
+
+        // The failures that a cause explains must end with it, or the node would stay out of service.
+        if problems.iter().any(|problem| problem.severity == Severity::Critical) {
+            for all in &requests {
+                all.clear_failure();
+            }
+        } else {
+            problems.extend(of_requests(&requests, waited_us, now_us));
+        }
+
+        let is_limited = engine.write_rate().is_some() || engine.awaited_tables().is_some();
+        let is_unwell = problems.iter().any(|problem| problem.severity > Severity::Notice);
+        self.is_watching = waited_us.is_some() || is_limited || is_unwell;
+        most_severe_of_each(problems)
     }
 
     fn of_space(&self, faults: &Faults) -> Option<Problem> {
@@ -105,19 +156,26 @@ impl Examiner {
         })
     }
 
-    fn of_syncs(&mut self, engine: &Engine, faults: &Faults) -> Option<Problem> {
+    fn of_syncs(
+        &mut self,
+        engine: &Engine,
+        faults: &Faults,
+        (now, now_us): (Instant, u64),
+    ) -> Option<Problem> {
         let trends = self.trends.as_mut()?;
-        let now = runtime::now();
         let median_us = trends.median_us(&engine.log().stats().sync_micros, now);
 
-        let durable = engine.durable();
-        let has_unsynced = engine.log().last().0 > durable.0 && faults.failure.is_none();
-        let stalled = trends.stalled(has_unsynced.then_some(durable), now);
-        let sync_ms = slow_sync_ms(median_us, stalled.as_millis() as u64)?;
+        // A log that has failed or is full stands still too, but its disk is not slow.
+        let is_running = faults.failure.is_none() && !engine.log().stats().is_full;
+        let position = if is_running { engine.sync_position() } else { Position::default() };
+        let wait = trends.log.observe(position, now_us);
+        let late_us = |us: u64| us.saturating_sub(trends.extra_sync_delay.as_micros() as u64);
 
-        let description = format!("the disk takes {sync_ms} ms to complete a write");
-        let remedy = "Look for other users of the disk, and for its errors in the system's log.";
-        Some(Problem::warning(ProblemKind::DiskSlow, description, remedy))
+        of_hung_disk("a write", late_us(wait.silent_us)).or_else(|| {
+            let sync_ms = slow_sync_ms(median_us, late_us(wait.waited_us) / 1000)?;
+            let description = format!("the disk takes {sync_ms} ms to complete a write");
+            Some(Problem::warning(ProblemKind::DiskSlow, description, DISK_REMEDY))
+        })
     }
 
     fn of_clock(&mut self, writer: &Writer) -> Option<Problem> {
@@ -140,31 +198,78 @@ impl Examiner {
     }
 }
 
-fn faults_of(writer: &Writer) -> Faults {
-    #[cfg(feature = "replicated")]
-    if let Some(host) = writer.role().replica().and_then(|replica| replica.host().real()) {
-        return host.group().faults();
-    }
-
-    let engine = writer.engine();
+fn faults_of(engine: &Engine) -> Faults {
     let of_log = engine.log().failure().map(|error| error.to_string());
     let stopped = of_log.or_else(|| engine.check_running().err().map(|error| error.to_string()));
     let of_manifest = || engine.has_failed_write().then(|| "its manifest cannot be written".into());
     Faults::of(engine, stopped.or_else(of_manifest))
 }
 
-fn of_writes(engine: &Engine, faults: &Faults) -> Option<Problem> {
+/// `waited_us` is the wait of the oldest request.
+fn of_requests(all: &[&Requests], waited_us: Option<u64>, now_us: u64) -> Option<Problem> {
+    let kind = ProblemKind::RequestsFailing;
+    let remedy = "Remove the cause that the other problems name, on this node or on the leader. \
+                  No restart is needed.";
+    if let Some(error) = all.iter().filter_map(|requests| requests.failure(now_us)).min() {
+        return Some(Problem::critical(kind, format!("requests fail: {error}"), remedy));
+    }
+
+    let waited_us = waited_us.filter(|us| *us >= HUNG_AFTER_US)?;
+    let severity = if waited_us < WAIT_US_MAX { Severity::Warning } else { Severity::Critical };
+    let description = format!("a request has waited for {} s", waited_us / 1_000_000);
+    Some(Problem::new(kind, severity, description, remedy))
+}
+
+/// `silent_us` is the time for which `operation` has made no progress.
+fn of_hung_disk(operation: &str, silent_us: u64) -> Option<Problem> {
+    (silent_us >= HUNG_AFTER_US).then(|| {
+        let seconds = silent_us / 1_000_000;
+        let description =
+            format!("the disk hangs, and has not completed {operation} in {seconds} s");
+        Problem::critical(ProblemKind::DiskSlow, description, DISK_REMEDY)
+    })
+}
+
+/// `rate` is the bytes per second to which writers are limited.
+fn of_writes(
+    engine: &Engine,
+    faults: &Faults,
+    waits: WriteWaits,
+    rate: Option<u64>,
+) -> Option<Problem> {
     if let Some(failure) = &faults.failure {
         let description = format!("the store takes no writes: {failure}");
-        let remedy = "Check the disk. If the problem stays once the disk works, reopen the store.";
+        let remedy = "Remove the cause of the error, and the store resumes within a minute. If it \
+                      does not, reopen it.";
         return Some(Problem::critical(ProblemKind::StorageFailed, description, remedy));
     }
 
-    engine.stalled().then(|| {
-        let description = "writers are stopped until flushes or compactions catch up";
-        let remedy = "Write less, or give the store a faster disk, more cores or more memory.";
-        Problem::warning(ProblemKind::WritesStalled, description, remedy)
-    })
+    let kind = ProblemKind::WritesStalled;
+    if waits.tables_us >= HUNG_AFTER_US {
+        let severity = if engine.stalled() { Severity::Critical } else { Severity::Warning };
+        let seconds = waits.tables_us / 1_000_000;
+        let description = format!(
+            "writers wait for flushes, of which the disk has completed none in {seconds} s"
+        );
+        return Some(Problem::new(kind, severity, description, DISK_REMEDY));
+    }
+
+    let limit = if engine.stalled() {
+        "stopped".into()
+    } else {
+        format!("limited to {} KiB/s", rate.filter(|_| waits.throttle_us >= THROTTLE_US_MAX)? >> 10)
+    };
+    let description = format!("writers are {limit} until flushes or compactions catch up");
+    let remedy = "Write less, or give the store a faster disk, more cores or more memory.";
+    Some(Problem::warning(kind, description, remedy))
+}
+
+/// The engine and the replica can both find that a disk is slow or full.
+fn most_severe_of_each(mut problems: Vec<Problem>) -> Vec<Problem> {
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
+    let mut seen = std::collections::HashSet::new();
+    problems.retain(|problem| seen.insert((problem.kind, problem.node)));
+    problems
 }
 
 fn of_mount(engine: &Engine) -> Option<Problem> {
@@ -189,15 +294,6 @@ impl Trends {
             self.median_us = median_us.map(|us| (us, now)).or(self.median_us);
         }
         self.median_us.filter(|(_, found)| now - *found < MEDIAN_LASTS).map(|(us, _)| us)
-    }
-
-    /// Takes the durable index if the log has later entries. Returns how long it has not moved.
-    fn stalled(&mut self, durable: Option<Index>, now: Instant) -> Duration {
-        if self.unsynced.map(|(index, _)| index) != durable {
-            self.unsynced = durable.map(|index| (index, now));
-        }
-        let waited = self.unsynced.map(|(_, since)| now - since);
-        waited.unwrap_or_default().saturating_sub(self.extra_sync_delay)
     }
 
     /// Returns the step by which the wall clock has lately gone back. A step forward looks the same
@@ -227,19 +323,6 @@ mod tests {
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
-
-    #[test]
-    fn a_log_is_stalled_once_its_sync_is_later_than_the_interval_allows() {
-        let start = Instant::now();
-        for (interval_s, expected) in [(1, [0, 4, 20, 0, 0]), (11, [0, 0, 10, 0, 0])] {
-            let mut trends = Trends::new(interval_s * SECOND);
-            let steps = [(0, Some(7)), (4, Some(7)), (20, Some(7)), (21, Some(8)), (60, None)];
-            let stalled = steps.map(|(second, durable)| {
-                trends.stalled(durable.map(Index), start + second * SECOND).as_secs()
-            });
-            assert_eq!(stalled, expected);
-        }
-    }
 
     #[test]
     fn slow_syncs_count_until_they_are_old_or_faster_ones_follow() {

@@ -10,7 +10,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`commits`] | counts and times the commits |
-//! | `examiner` | finds the problems of this node's disk, files and clock |
+//! | `examiner` | finds the problems of this node's requests, disk, files and clock |
 //! | `cluster` | finds those of a replica's group |
 
 #[cfg(feature = "replicated")]
@@ -117,14 +117,14 @@ impl Monitor {
     /// Call this before a write is committed, and pass the result to
     /// [`end_commit`](Self::end_commit).
     #[inline]
-    pub(crate) fn begin_commit(&self, write: &Write) -> Timer {
+    pub(crate) fn begin_commit(&self, write: &Write) -> Timer<'_> {
         // The commit may never return, and the job must then notice that the disk hangs.
         self.keep_awake();
-        self.shared.commits.begin(write.is_empty())
+        self.shared.commits.begin(write)
     }
 
     #[inline]
-    pub(crate) fn end_commit(&self, timer: Timer, outcome: &Result<Position>) {
+    pub(crate) fn end_commit(&self, timer: Timer<'_>, outcome: &Result<Position>) {
         self.shared.commits.end(timer, outcome);
         // The commit may have waited for so long that the job has gone to sleep.
         self.keep_awake();
@@ -211,7 +211,7 @@ impl Drop for Monitor {
 
 impl Shared {
     fn problems(&self, writer: &Writer) -> Vec<Problem> {
-        let mut problems = lock(&self.examiner).examine(writer);
+        let mut problems = lock(&self.examiner).examine(writer, &self.commits.requests);
         #[cfg(feature = "backup")]
         problems.extend(self.backups.get().and_then(|backups| backups.problem(writer)));
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
@@ -232,6 +232,7 @@ impl Shared {
         let is_active = is_active | self.backups.get().is_some_and(|all| all.review(&writer));
 
         self.log_changes(self.problems(&writer));
+        let is_active = is_active || lock(&self.examiner).is_watching();
         self.log_counters(&writer, seen);
 
         // A commit may have found the flag set just before it is cleared here. One more run

@@ -13,13 +13,13 @@ use crate::fixture::{open_replicated, open_replicated_with, wait_until};
 use crate::roles::local::journal::PageCache;
 use crate::{Db, ProblemKind, Severity};
 
-/// Waits until `db` has a warning of this kind, calls `remedy`, and waits until it has none.
-fn appears_and_clears(db: &Db, kind: ProblemKind, remedy: impl FnOnce()) {
+/// Waits until `db` has such a problem, calls `remedy`, and waits until it has none of that kind.
+fn appears_and_clears(db: &Db, (kind, least): (ProblemKind, Severity), remedy: impl FnOnce()) {
     let severity = || {
         let found = db.health().problems.into_iter().find(|problem| problem.kind == kind);
         found.map(|problem| problem.severity)
     };
-    wait_until(|| severity() == Some(Severity::Warning));
+    wait_until(|| severity() >= Some(least));
     remedy();
     wait_until(|| severity().is_none());
 }
@@ -55,10 +55,12 @@ fn hang(disk: &SimulatedDisk, is_chosen: Syncs) -> Raised {
 #[ignore = "slow"]
 fn a_disk_that_hangs_is_reported_until_it_works_again() {
     let cases: [(_, Syncs); 2] = [
-        (ProblemKind::DiskSlow, |caller| caller.is_none()),
-        (ProblemKind::WritesStalled, |caller| caller.is_some_and(|at| at.file().contains("table"))),
+        ((ProblemKind::DiskSlow, Severity::Critical), |caller| caller.is_none()),
+        ((ProblemKind::WritesStalled, Severity::Warning), |caller| {
+            caller.is_some_and(|at| at.file().contains("table"))
+        }),
     ];
-    for (kind, syncs) in cases {
+    for (problem, syncs) in cases {
         let disk = SimulatedDisk::new(1);
         let options = Db::options().memtable_size(64 << 10);
         let db = Db::open_on(disk.mount(), "/db".as_ref(), &options, |_| PageCache::UNKNOWN);
@@ -81,7 +83,7 @@ fn a_disk_that_hangs_is_reported_until_it_works_again() {
             // A throttled writer waits by the disk's clock, which otherwise moves only with I/O.
             let clock = Arc::clone(&disk);
             repeat(Box::new(move |_| clock.advance_clock(Duration::from_millis(100))));
-            appears_and_clears(db, kind, || drop(hang));
+            appears_and_clears(db, problem, || drop(hang));
         });
     }
 }
@@ -94,7 +96,9 @@ fn a_time_that_is_ahead_of_the_clock_is_reported_until_it_is_reset() {
         // A command has run while the clock was an hour ahead.
         let floor_ms = db.store().now_ms() + 3_600_000;
         db.store().writer().unwrap().machine().time_floor().raise(floor_ms);
-        appears_and_clears(&db, ProblemKind::ClockWrong, || db.reset_time().unwrap());
+        appears_and_clears(&db, (ProblemKind::ClockWrong, Severity::Warning), || {
+            db.reset_time().unwrap()
+        });
     }
 }
 
@@ -117,7 +121,7 @@ fn a_backup_target_that_hangs_is_reported_before_its_request_fails() {
 
         let hang = hang(&volume, |_| true);
         db.put("key", "").unwrap();
-        appears_and_clears(&db, ProblemKind::BackupLate, || {
+        appears_and_clears(&db, (ProblemKind::BackupLate, Severity::Warning), || {
             let health = db.health().to_string();
             assert!(health.contains("/backups has not answered"), "{health}");
             drop(hang);

@@ -65,6 +65,25 @@ impl Sessions {
         label.kind == SessionKind::Ordered && self.ordered.begins_without_reading(label)
     }
 
+    /// Returns whether [`begin`](Self::begin) may read after it has changed the table.
+    pub(super) fn may_fail_midway(&self, label: &Label) -> bool {
+        label.kind != SessionKind::Ordered || self.ordered.may_delete_replies(label)
+    }
+
+    /// Makes a change. If that `may_fail`, it first copies the table, to restore it after an error.
+    pub(super) fn undoing_if<T>(
+        &mut self,
+        may_fail: bool,
+        change: impl FnOnce(&mut Self) -> Result<T>,
+    ) -> Result<T> {
+        let before = may_fail.then(|| self.clone());
+        let outcome = change(self);
+        if let Some(before) = before.filter(|_| outcome.is_err()) {
+            *self = before;
+        }
+        outcome
+    }
+
     /// Starts a request that is not early, in the entry at `index`. Returns its reply if it must
     /// not be executed. Otherwise the caller executes it, and calls [`finish`](Self::finish).
     pub(super) fn begin(

@@ -116,6 +116,13 @@ impl OrderedSessions {
             && self.session_of(label).is_some_and(|session| session.stored.is_empty())
     }
 
+    pub(super) fn may_delete_replies(&self, label: &Label) -> bool {
+        self.session_of(label).is_some_and(|Session { oldest, stored, .. }| {
+            let unwanted = label.oldest().max(*oldest).saturating_sub(stored.start);
+            !stored.is_empty() && (unwanted >= DELETED_NUMBERS_MIN || self.spans >= SPANS_MAX)
+        })
+    }
+
     /// Implements [`Sessions::begin`](super::Sessions::begin).
     pub(super) fn begin(
         &mut self,
