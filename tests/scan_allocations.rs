@@ -1,4 +1,5 @@
-//! Counts the allocations of scans. That takes an allocator, and thus a program, of its own.
+//! Counts the allocations of scans, and of calls with a huge key. That takes an allocator, and thus
+//! a program, of its own.
 
 #![allow(clippy::unwrap_used)]
 
@@ -6,7 +7,7 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
 use futures_lite::future::block_on;
-use strandline::{Db, Keyspace, Readable, View};
+use strandline::{Db, KEY_LEN_MAX, Keyspace, Readable, View};
 
 const PAIRS: usize = 5000;
 
@@ -15,6 +16,7 @@ const OVERHEAD_MAX: usize = PAIRS / 20;
 
 thread_local! {
     static ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
+    static LARGEST: Cell<usize> = const { Cell::new(0) };
 }
 
 struct CountingAllocator;
@@ -27,6 +29,7 @@ static ALLOCATOR: CountingAllocator = CountingAllocator;
 unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        LARGEST.set(LARGEST.get().max(layout.size()));
         // SAFETY: The caller has the same obligations.
         unsafe { System.alloc(layout) }
     }
@@ -87,4 +90,54 @@ fn a_borrowed_pair_costs_no_allocation_and_an_owned_one_only_its_key() {
         check_all(tx.view(&db));
         db.compact_range(..).unwrap();
     }
+}
+
+#[test]
+fn a_key_that_is_far_too_long_is_not_copied() {
+    let huge = vec![7; 16 << 20];
+    let [key, longest] = [&huge[..], &huge[..KEY_LEN_MAX - 1]];
+    let db = Db::temporary().unwrap();
+    for keyspace in [&db, &db.expiring_keyspace("expiring").unwrap()] {
+        keyspace.put(longest, "below").unwrap();
+        keyspace.put([8], "above").unwrap();
+        let mut ingestion = db.ingest();
+        let mut tx = db.transaction();
+        let snapshot = db.snapshot();
+        LARGEST.set(0);
+
+        for view in [keyspace.as_view(), snapshot.view(keyspace), tx.view(keyspace)] {
+            check_reads(&view, key);
+        }
+        keyspace.estimate_size(key..).and(keyspace.estimate_count(..=key)).unwrap();
+
+        let writes = [
+            keyspace.put(key, ""),
+            keyspace.delete(key),
+            keyspace.delete_prefix(key),
+            keyspace.delete_range(..key),
+            keyspace.compare_and_swap(key, None, Some(b"")).map(drop),
+            block_on(keyspace.delete_async(key)),
+            tx.put(keyspace, key, ""),
+            tx.delete(keyspace, key),
+            tx.delete_range(keyspace, key..),
+            ingestion.delete_range(keyspace, key..),
+            ingestion.put(keyspace, key, ""),
+        ];
+        for (case, result) in writes.into_iter().enumerate() {
+            let error = result.unwrap_err().to_string();
+            assert!(error.contains(&key.len().to_string()), "case {case}: {error}");
+        }
+        assert!(LARGEST.get() < key.len() / 2, "{} bytes were allocated", LARGEST.get());
+    }
+}
+
+/// `key` lies between the only two keys of `view`.
+fn check_reads(view: &View<'_>, key: &[u8]) {
+    assert!(view.get(key).unwrap().is_none() && block_on(view.get_async(key)).unwrap().is_none());
+    assert!(view.multi_get(&[key]).unwrap()[0].is_none() && !view.contains_key(key).unwrap());
+
+    let scans = [view.prefix(key), view.range(..=key), view.range(key..), view.range(key..=key)];
+    assert_eq!(scans.map(|scan| scan.try_count().unwrap()), [0, 1, 1, 0]);
+    let mut cursor = view.cursor(..);
+    assert_eq!(cursor.seek(key).unwrap().unwrap().0, [8]);
 }

@@ -24,7 +24,7 @@ use std::time::{Duration, SystemTime};
 use strandline_engine::KEYSPACE_NAME_LEN_MAX;
 
 use super::losses::Guard;
-use super::range::Bounds;
+use super::range::{Bounds, clip};
 use crate::types::error::StorageError;
 use crate::{Error, KEY_LEN_MAX, Result, VALUE_LEN_MAX, Value};
 
@@ -306,6 +306,7 @@ impl Layout {
     /// Returns the key of the row that holds `key`.
     #[inline]
     pub(crate) fn row_key<'a>(&self, key: Cow<'a, [u8]>) -> Cow<'a, [u8]> {
+        let key = clip(key);
         if self.expires { data_key(&key).into() } else { key }
     }
 

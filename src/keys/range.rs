@@ -11,7 +11,24 @@ use strandline_engine as engine;
 use strandline_engine::{Direction, KeyspaceId, Pair, Range, Read};
 
 use super::traits::{AsKey, Bytes};
-use crate::{Error, Result};
+use crate::{Error, KEY_LEN_MAX, Result};
+
+/// A key of this length is longer than every stored key, and than the key that follows one.
+const CLIPPED_LEN: usize = KEY_LEN_MAX + 2;
+
+/// Shortens a key that is far too long to be stored, so that a read does not copy all of it. The
+/// result is not stored either, and has the same place among the keys that are.
+#[inline]
+pub(crate) fn clip(key: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
+    if key.len() > CLIPPED_LEN { key[..CLIPPED_LEN].to_vec().into() } else { key }
+}
+
+/// Refuses a key that [`clip`] would shorten, so that the error of a write gives its real length.
+#[inline]
+pub(crate) fn check_unclipped(key: &[u8]) -> Result<()> {
+    let len = key.len();
+    if len > CLIPPED_LEN { Err(engine::Error::KeyLength { len }.into()) } else { Ok(()) }
+}
 
 /// A range of keys in Rust's syntax: `..`, `a..`, `..b`, `..=b`, `a..b`, `a..=b`, or a pair of
 /// [`Bound`]s. The keys can be anything that is [`AsKey`]. A range that ends before it starts
@@ -157,8 +174,24 @@ pub(crate) struct Bounds {
 
 impl Bounds {
     pub(crate) fn of<K>(range: &impl KeyRange<K>, has_prefix: HasPrefix<'_>) -> Result<Self> {
-        let [start, end] = range.bounds(has_prefix)?;
-        Ok(Self::between(start.map(Cow::into_owned), end.map(Cow::into_owned)))
+        range.bounds(has_prefix).map(Self::clipped)
+    }
+
+    /// Like [`of`](Self::of), for a write.
+    pub(crate) fn to_delete<K>(
+        range: &impl KeyRange<K>,
+        has_prefix: HasPrefix<'_>,
+    ) -> Result<Self> {
+        let bounds = range.bounds(has_prefix)?;
+        for key in bounds.iter().filter_map(key_of) {
+            check_unclipped(key)?;
+        }
+        Ok(Self::clipped(bounds))
+    }
+
+    fn clipped(bounds: [Bound<Cow<'_, [u8]>>; 2]) -> Self {
+        let [start, end] = bounds.map(|bound| bound.map(|key| clip(key).into_owned()));
+        Self::between(start, end)
     }
 
     pub(crate) fn between(start: Bound<Vec<u8>>, end: Bound<Vec<u8>>) -> Self {
@@ -191,7 +224,7 @@ impl Bounds {
     }
 
     pub(crate) fn of_prefix(prefix: &[u8]) -> Self {
-        Self::of_range(Range::prefix(prefix))
+        Self::of_range(Range::prefix(&clip(prefix.into())[..]))
     }
 
     pub(crate) fn to_range(&self) -> Range {

@@ -20,7 +20,7 @@ use crate::commit::binding::Bindings;
 use crate::commit::{Action, Write};
 use crate::keys::layout::{Deadline, index_key};
 use crate::keys::overlay::Layered;
-use crate::keys::range::Bounds;
+use crate::keys::range::{Bounds, check_unclipped};
 use crate::store::Store;
 use crate::{
     AsKey, AsPrefix, AsValue, Durability, Error, KeyRange, Keyspace, Position, Result, ValueType,
@@ -200,6 +200,9 @@ impl Batch {
         keyspace: &Keyspace<K, V>,
         edit: &Edit<'_>,
     ) -> Result<bool> {
+        if let Edit::Put(key, ..) | Edit::Delete(key) = edit {
+            check_unclipped(key)?;
+        }
         if let (Edit::Put(..), Some(types)) = (edit, keyspace.unrecorded()) {
             types.record(&self.store, keyspace.id_in(&self.store)?, keyspace.name())?;
         }
@@ -243,7 +246,7 @@ impl Batch {
         keyspace: &Keyspace<K, V>,
         range: impl KeyRange<K>,
     ) -> Result<()> {
-        self.write(keyspace, Edit::DeleteRange(keyspace.bounds_of(&range)?))
+        self.write(keyspace, Edit::DeleteRange(keyspace.bounds_to_delete(&range)?))
     }
 
     /// Deletes all keys that start with `prefix`, like [`delete_range`](Batch::delete_range).
@@ -256,7 +259,9 @@ impl Batch {
         keyspace: &Keyspace<K, V>,
         prefix: impl AsPrefix<K>,
     ) -> Result<()> {
-        self.write(keyspace, Edit::DeleteRange(Bounds::of_prefix(&prefix.to_prefix()?)))
+        let prefix = prefix.to_prefix()?;
+        check_unclipped(&prefix)?;
+        self.write(keyspace, Edit::DeleteRange(Bounds::of_prefix(&prefix)))
     }
 
     /// Returns the number of operations. A put with a time to live counts as two.

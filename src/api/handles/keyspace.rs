@@ -126,10 +126,17 @@ impl<K, V> Keyspace<K, V> {
     /// Encodes `range`, or fails if it could hold the wrong keys.
     #[inline]
     pub(crate) fn bounds_of(&self, range: &impl KeyRange<K>) -> Result<Bounds> {
-        Bounds::of(range, &mut |prefix| {
-            let rows = self.layout.row_bounds(Bounds::of_prefix(prefix)).to_range();
-            Ok(self.store.engine()?.view().range(self.id, rows).next().transpose()?.is_some())
-        })
+        Bounds::of(range, &mut |prefix| self.has_prefix(prefix))
+    }
+
+    /// Like [`bounds_of`](Self::bounds_of), for a write.
+    pub(crate) fn bounds_to_delete(&self, range: &impl KeyRange<K>) -> Result<Bounds> {
+        Bounds::to_delete(range, &mut |prefix| self.has_prefix(prefix))
+    }
+
+    fn has_prefix(&self, prefix: &[u8]) -> Result<bool> {
+        let rows = self.layout.row_bounds(Bounds::of_prefix(prefix)).to_range();
+        Ok(self.store.engine()?.view().range(self.id, rows).next().transpose()?.is_some())
     }
 
     /// Returns the keyspace's number, which is meaningful only in its own store.

@@ -552,7 +552,7 @@ impl Transaction {
         keyspace: &Keyspace<K, V>,
         range: impl KeyRange<K>,
     ) -> Result<()> {
-        self.write(keyspace, Edit::DeleteRange(keyspace.bounds_of(&range)?))
+        self.write(keyspace, Edit::DeleteRange(keyspace.bounds_to_delete(&range)?))
     }
 
     fn write<K, V>(&mut self, keyspace: &Keyspace<K, V>, edit: Edit<'_>) -> Result<()> {
