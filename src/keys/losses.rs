@@ -24,17 +24,19 @@ use crate::{Error, Result, Value};
 /// What decoding and encoding does to a part of a stored value, from the worst to the least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Loss {
-    /// A number is read as another one, or as a variant.
+    /// A number is read as another one or as a variant, or bytes are read as text.
     Misread,
     /// The type lacks the field, but its content would fit a field that the value lacks.
     Renamed,
+    /// It is the field that such content would fit.
+    Missed,
     /// The type lacks the field.
     Unknown,
     /// The type reads it, but writes something else, as for `#[serde(other)]`.
     Changed,
     /// It is read as an `f32` with the same decimal digits.
     Rounded,
-    /// The type lacks the field, which is `None`.
+    /// The type does not write the field, which is `None`.
     Unset,
 }
 
@@ -243,7 +245,7 @@ impl Lost {
                 |schema: Schema| schema.says_of(field, "") && !schema.says_of(field, ALIAS);
             let remedy = match loss {
                 Loss::Misread => "give it the type with which it was written",
-                Loss::Renamed if !is_distinct(schema()?) => {
+                Loss::Renamed | Loss::Missed if !is_distinct(schema()?) => {
                     "it seems to have been renamed; declare its stored name with \
                      `#[serde(rename)]`, or if it was removed, keep it with \
                      `#[serde(default, skip_serializing)]`"

@@ -12,6 +12,7 @@
 //! | `merge` | the scan of a view and an overlay, which serves every iterator |
 
 pub(crate) mod layout;
+#[cfg_attr(not(feature = "typed"), allow(dead_code))]
 pub(crate) mod losses;
 pub(crate) mod merge;
 pub(crate) mod overlay;

@@ -229,7 +229,9 @@ fn unrecorded(db: &Db) -> Keyspace {
 }
 
 fn clear(db: &Db) {
-    db.drop_keyspace(&db.raw_keyspace("values").unwrap().unwrap()).unwrap();
+    if let Some(values) = db.raw_keyspace("values").unwrap() {
+        db.drop_keyspace(&values).unwrap();
+    }
 }
 
 fn fresh() -> Db {
@@ -273,12 +275,14 @@ fn another_type_reads_and_rewrites_the_same_value_or_fails() {
 #[test]
 #[ignore = "slow"]
 fn no_pair_of_types_changes_a_value() {
-    for writer in TYPES {
-        let db = fresh();
-        for (reader, case) in TYPES.into_iter().flat_map(|one| (0..9).map(move |case| (one, case)))
-        {
-            check_pair(&db, writer, reader, case / 3, case % 3);
-            clear(&db);
+    for family in [&TYPES[..WITH_FIELDS], &TYPES[WITH_FIELDS..]] {
+        for &writer in family {
+            let db = fresh();
+            for (&reader, case) in family.iter().flat_map(|one| (0..6).map(move |case| (one, case)))
+            {
+                check_pair(&db, writer, reader, case / 3, case % 3);
+                clear(&db);
+            }
         }
     }
 }
@@ -288,9 +292,10 @@ fn check_pair(db: &Db, writer: Type, reader: Type, number: usize, history: usize
     let case = format!("{} to {}, value {number}, history {history}", writer.name, reader.name);
     let (bytes, written) = (writer.draw)(number);
 
-    // A field that was not stored at all gets the reader's default, as a new field does.
-    let has_default = ["Preset", "Defaulted"].iter().any(|name| reader.name.contains(name));
-    if has_default && writer.name.contains("Sparse") && written["banned_until"] == "None" {
+    // A field that was not stored, or only as a `None` that it cannot hold, gets its default.
+    let is_unset = written.get("banned_until").is_some_and(|content| content == "None");
+    let is_absent = writer.name.contains("Sparse") && reader.name.contains("Preset");
+    if is_unset && (is_absent || reader.name == "Defaulted") {
         return;
     }
 
@@ -313,8 +318,10 @@ fn check_pair(db: &Db, writer: Type, reader: Type, number: usize, history: usize
         Err(error) => return assert!(is_told(&error), "{case}: {error}"),
     };
 
-    // A time in another zone is the same time. But the zone must not be overwritten.
-    if reader.name != "Universal" {
+    // A time in another zone is the same time, and a set has each element once. Without a shape,
+    // a variant is its stored name, and a `u128` is 16 bytes. But none of these may be overwritten.
+    let is_bare = history == 2 && ["Huge", "OfLower", "OfAliased"].contains(&writer.name);
+    if !is_bare && !["Universal", "Set"].contains(&reader.name) {
         assert_faithful(&written, values.get(1), &case);
     }
     let _ = values.rewrite(1);

@@ -83,8 +83,8 @@ impl<'a> Comparison<'a> {
                 return;
             }
             (Node::Array(_) | Node::Ext(..), Node::Array(_) | Node::Ext(..) | Node::Map(_))
-            | (Node::Binary(_), Node::String(_) | Node::Binary(_))
-            | (Node::String(_), Node::Binary(_)) => Some(Loss::Changed),
+            | (Node::String(_) | Node::Binary(_), Node::Binary(_)) => Some(Loss::Changed),
+            (Node::Binary(_), Node::String(_)) => Some(Loss::Misread),
             _ => self.scalars(stored, kept, place),
         };
         self.losses.extend(loss.map(|loss| (loss, place.field.into())));
@@ -128,7 +128,6 @@ impl<'a> Comparison<'a> {
     fn entries(&mut self, stored: &'a [Entry<'a>], kept: &'a [Entry<'a>], map: Place<'a>) {
         let keys = |entries: &'a [Entry<'a>]| entries.iter().map(|(key, _)| key);
         let (partners, gained) = self.pair(keys(stored), keys(kept));
-        let gained: Vec<_> = gained.into_iter().map(|at| (at, &kept[at].0)).collect();
 
         // One variant may know a field that another ignores. A tag is the first value.
         let variant = hash((map.path, stored.len(), stored.first().map(|(_, tag)| text(tag))));
@@ -143,41 +142,54 @@ impl<'a> Comparison<'a> {
                     self.parts(value, &kept[at].1, place);
                 }
                 _ if self.tried.insert(place.path, None).is_some() => {}
-                _ => match self.missing(entry, &gained) {
-                    Err(loss) => drop(self.losses.insert((loss, field.into()))),
-                    Ok(None) => {}
-                    Ok(Some(at)) => {
+                _ => {
+                    if let Some(at) = self.missing(entry, field, kept, &gained) {
                         self.tried.insert(place.path, Some(at));
                         self.parts(value, &kept[at].1, place);
                     }
-                },
+                }
             }
         }
     }
 
-    /// Explains an entry that was not kept. If the type knows it, this returns which of the
-    /// `gained` entries it has become, if any.
+    /// Notes the loss of an entry that was not kept, or returns which of the `gained` entries of
+    /// `kept` it has become.
     fn missing(
-        &self,
+        &mut self,
         (key, value): &Entry<'_>,
-        gained: &[(usize, &Node<'_>)],
-    ) -> Result<Option<usize>, Loss> {
-        let renamed = |name: &Node<'_>| {
-            self.trial(key, name.clone()).map(|again| self.is_kept(&again, &BTreeSet::new()))
+        field: &str,
+        kept: &[Entry<'_>],
+        gained: &VecDeque<usize>,
+    ) -> Option<usize> {
+        // Returns whether it makes no difference to store the entry under this name.
+        let renamed = |name: &str| {
+            self.trial(key, name.into()).map(|again| self.is_kept(&again, &BTreeSet::new()))
         };
-        if text(key).is_none() {
-            Err(Loss::Changed)
-        } else if self.is_read(value) {
-            Ok(gained.iter().find(|(_, name)| renamed(name) == Ok(true)).map(|(at, _)| *at))
-        } else if *value == Node::Nil {
-            Err(Loss::Unset)
-        } else if gained.iter().any(|(_, name)| renamed(name).is_ok())
-            || self.by.skipped.iter().any(|&name| renamed(&name.into()) == Ok(false))
-        {
-            Err(Loss::Renamed)
+        let mut gained = gained.iter().filter_map(|&at| Some((at, text(&kept[at].0)?)));
+        let is_unset = *value == Node::Nil;
+
+        let loss = if text(key).is_none() {
+            Loss::Changed
+        } else if !is_unset && self.is_read(value) {
+            return gained.find(|(_, name)| renamed(name) == Ok(true)).map(|(at, _)| at);
         } else {
-            Err(Loss::Unknown)
-        }
+            // A `None` can be misread only as a default.
+            let mut skipped = self.by.skipped.iter().filter(|_| !is_unset).copied();
+            let fits = |&(at, name): &(usize, &str)| {
+                !(is_unset && kept[at].1 == Node::Nil) && renamed(name).is_ok()
+            };
+            let new_name = gained.find(fits).map(|(_, name)| name);
+            match new_name.or_else(|| skipped.find(|name| renamed(name) == Ok(false))) {
+                Some(name) => {
+                    self.losses.insert((Loss::Missed, name.into()));
+                    Loss::Renamed
+                }
+                None if is_unset => Loss::Unset,
+                None => Loss::Unknown,
+            }
+        };
+        self.losses.insert((loss, field.into()));
+        None
     }
 
     /// Returns the position in `kept` of each node of `stored`, and the positions that are left.
