@@ -21,7 +21,7 @@ use super::schema::values::{ALIAS, DEFAULT};
 use super::traits::ValueType;
 use crate::{Error, Result, Value};
 
-/// What decoding and encoding does to a part of a stored value, from the worst to the least.
+/// The effect of decoding and encoding on a part of a value, from the worst to the least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Loss {
     /// A number is read as another one or as a variant, or bytes are read as text.
@@ -40,7 +40,7 @@ pub(crate) enum Loss {
     Unset,
 }
 
-/// What a type loses of one stored value, each with the name of the nearest field.
+/// The losses of one stored value, each with the name of the nearest field.
 pub struct Lost(pub(crate) BTreeSet<(Loss, String)>);
 
 /// Whether the values of a keyspace can have something that a type would lose.
@@ -166,7 +166,7 @@ fn part(field: &str) -> String {
 
 type ReadSchema = Box<dyn Fn(KeyspaceId) -> Result<Schema> + Send + Sync>;
 
-/// What the reads of one open store have lost. Python and raw handles record no shape, so a read
+/// The losses of the reads of one open store. Python and raw handles record no shape, so a read
 /// can be the only sign of a risk.
 #[derive(Default)]
 pub(crate) struct Losses {
@@ -200,7 +200,7 @@ impl Losses {
         self.read_schema.get().map_or_else(|| Ok(Schema::default()), |read| read(id))
     }
 
-    /// Decodes a value of the keyspace `id`. Fails if that misreads it, and remembers any other loss.
+    /// Decodes a value of the keyspace `id`. Fails if that misreads it, and notes any other loss.
     #[inline]
     pub(crate) fn decode<V: ValueType>(
         &self,

@@ -174,6 +174,8 @@ pub trait KeyType: 'static {
 ///   same time.
 /// - The shape is what the type's `Deserialize` asks for, which the store calls with made-up data.
 ///   It does not show the unit of a number, or a change within the type's own conversions.
+/// - Without a recorded shape, or after a downgrade, a set reads a sequence without its repeated
+///   elements. It cannot write that value back.
 /// - A default other than `None` is unknown inside `tag`, `untagged` and `flatten`, and if no
 ///   made-up data passes the type's checks. An older version can then erase an explicit `None`.
 ///

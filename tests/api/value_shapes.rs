@@ -16,7 +16,7 @@ use strandline_disk::simulated::Random;
 
 use crate::model::seeds;
 
-/// What a value says, by the names that its fields have in Rust.
+/// The content of a value, by the names that its fields have in Rust.
 type Meaning = BTreeMap<&'static str, String>;
 
 trait Sample: Serialize + DeserializeOwned + 'static {

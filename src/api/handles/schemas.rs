@@ -230,8 +230,8 @@ impl Sample<'_> {
         Ok(has_all || !is_new)
     }
 
-    /// Returns whether the shape of `V` may be recorded, and adds the stored fields that it lacks to
-    /// `own`. Fails if it can read none of the values.
+    /// Returns whether the shape of `V` may be recorded, and adds the stored fields that it lacks
+    /// to `own`. Fails if it can read none of the values.
     fn has_values_of<V: ValueType>(&self, own: &mut Schema) -> Result<bool> {
         let name = self.layout.name();
         let is_first = self.old.kinds().next().is_none();

@@ -2,8 +2,8 @@
 //! `docs/format/library.md`.
 //!
 //! It has the [shape](shape::Shape) of the key type, and [facts](values) about all versions of the
-//! value type. It only grows. It is one row of the internal keyspace, under the keyspace's number, so it
-//! follows a renaming, and every replica, checkpoint and backup has it.
+//! value type. It only grows. It is one row of the internal keyspace, under the keyspace's number,
+//! so it follows a renaming, and every replica, checkpoint and backup has it.
 
 pub(crate) mod shape;
 pub(crate) mod values;

@@ -35,7 +35,7 @@ pub(crate) struct Shape {
     pub(crate) parts: Vec<Shape>,
     /// The name of the type whose own code decodes this part, or [`SET`]. It is not stored.
     pub(crate) converter: Option<String>,
-    /// What a field is if a value lacks it. It is not stored.
+    /// The result if a value lacks this field. It is not stored.
     pub(crate) absence: Absence,
 }
 

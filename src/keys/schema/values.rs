@@ -1,4 +1,4 @@
-//! What a schema records of value types, and the rules for a new version of one.
+//! The record of value types in a schema, and the rules for a new version of one.
 //!
 //! A value is stored with the names of its fields and variants, so each part has a *path*, such as
 //! `.address.street`. A *fact* is a path and a *kind* that some version has had there, such as
@@ -19,7 +19,7 @@ struct Part<'a> {
     /// It has one path for each combination of aliases.
     paths: Vec<String>,
     kind: String,
-    /// What is inside its options and sequences.
+    /// The shape inside its options and sequences.
     content: &'a Shape,
 }
 
@@ -154,6 +154,11 @@ impl Schema {
             Some(new) if holds(plain(new), plain(old)) != Some(false) => Risk::Unknown,
             _ => Risk::Known,
         });
+
+        // A type without the default may leave out a `None`.
+        let mut lacked = self.facts.difference(&own.facts);
+        let risks =
+            risks.chain(lacked.any(|fact| fact.ends_with(DEFAULT)).then_some(Risk::Unknown));
         if self.fields.iter().all(has) { risks.max().unwrap_or(Risk::None) } else { Risk::Known }
     }
 

@@ -21,7 +21,7 @@ const JUNK: &str = "#7193#";
 /// Each trial costs a decoding. Any further difference counts as a loss.
 const TRIALS_MAX: usize = 256;
 
-/// What the comparison needs to know of the type.
+/// The type that has made `kept` of the stored value.
 pub(super) struct Rewriter<'a> {
     /// Decodes a value and encodes it again, or returns the error's text.
     pub rewrite: &'a dyn Fn(&[u8]) -> Rewritten,

@@ -55,7 +55,7 @@ struct Encoder<const LISTS_PARTS: bool> {
     is_text: bool,
     /// The number of parts that have begun and not ended, without those of newtype structs.
     depth: u16,
-    /// The parts whose order is in doubt.
+    /// The parts that may not sort like their types.
     parts: Vec<Part>,
     /// The name of the struct or enum that the current part has written.
     name: Name,

@@ -48,7 +48,7 @@ const UNORDERED_FIELDS: [&str; 3] = [
     "num_bigint::biguint::BigUint",
 ];
 
-/// A part of a key whose order is in doubt.
+/// A part of a key that may not sort like its type.
 pub(super) struct Part {
     rust_type: Name,
     bytes: Range<usize>,
