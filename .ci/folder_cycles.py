@@ -6,10 +6,9 @@ Usage: folder_cycles.py [SOURCE_DIRECTORY...]
 Without arguments, it checks every crate in the repository, and the folders in `INNER` as if they were
 crates. A top-level module is a folder or a file directly in the source directory.
 
-A name that the root of the crate re-exports from a folder counts as that folder. One that it
-re-exports from a single file, such as `crate::Error`, may be used anywhere. A name that an inner
-folder re-exports always counts as its module. Comments and tests do not count,
-because a link or a test may refer to a higher layer.
+A name that the root of the crate or an inner folder re-exports, such as `crate::Error`, counts as the
+module that defines it. Comments and tests do not count, because a link or a test may refer to a higher
+layer.
 """
 
 import graphlib
@@ -18,7 +17,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-INNER = [Path("replication/src/raft"), Path("replication/src/group"), Path("src/store")]
+INNER = [Path("replication/src/raft"), Path("replication/src/group"), Path("src/roles"), Path("src/upkeep")]
 
 COMMENT = re.compile(r"//.*")
 TEST_MODULE = re.compile(r"^#\[cfg\((?:all\()?test\b[^\n]*\n(?:pub\S* )?mod \w+ \{.*?^\}", re.M | re.S)
@@ -47,7 +46,7 @@ def first_names(text):
 
 
 def re_exports(source):
-    """Returns for each name that the root of the crate takes from a folder, that folder."""
+    """Returns for each name that the root of the crate takes from a module, that module."""
     crate = source.parent if source in INNER else source
     roots = [path for path in (crate / "lib.rs", crate / "main.rs") if path.exists()]
     code = "".join(read_code(path, source) for path in roots)
@@ -56,7 +55,6 @@ def re_exports(source):
         name: folder
         for text in (code, own)
         for folder, paths in RE_EXPORT.findall(text)
-        if text is own or (source / folder).is_dir()
         for name in re.findall(r"(\w+)\s*(?:[,}]|$)", paths)
     }
 

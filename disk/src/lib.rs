@@ -98,7 +98,8 @@ pub use error::{STORE_ADMIN, admin_program, repair_advice, set_admin_program};
 pub use local_path::check_local_path;
 pub use parallel::parallel_map;
 pub use platform::is_portable;
-pub use read::{ReadRequest, addressable_len, read_together, twice};
+pub use read::{ReadRequest, addressable_len, twice};
+pub use real::immutable::read_together;
 pub use real::RealDisk;
 pub use real::immutable::descriptors::{
     descriptor_share, give_back_descriptors_after, keep_to_descriptor_share,

@@ -4,7 +4,6 @@
 //! function `twice` explains why.
 
 use super::File;
-use super::real::immutable::read_concurrently;
 use crate::Result;
 
 /// A range of a file to read.
@@ -30,31 +29,6 @@ impl ReadRequest<'_> {
         bytes.truncate(count);
         Ok(bytes)
     }
-}
-
-/// Performs each of `reads` like [`ReadRequest::read`], but keeps them in flight at the same time.
-///
-/// [Immutable](super::OpenMode::Immutable) files of the real disk use io_uring if it is available.
-/// Otherwise all ranges are [prefetched](File::prefetch) before the first one is read.
-pub fn read_together(reads: &[ReadRequest<'_>]) -> Vec<Result<Vec<u8>>> {
-    if let [only] = reads {
-        return vec![only.read()];
-    }
-
-    let results = read_concurrently(reads).unwrap_or_else(|| {
-        for read in reads {
-            read.file.prefetch(read.offset, u64::try_from(read.len).unwrap_or(u64::MAX));
-        }
-        vec![None; reads.len()]
-    });
-
-    // `None` means that the range was not read concurrently, or that this failed or was short. An
-    // ordinary read then fetches the range or reports the error.
-    results
-        .into_iter()
-        .zip(reads)
-        .map(|(bytes, read)| bytes.map_or_else(|| read.read(), Ok))
-        .collect()
 }
 
 /// Calls `read`, and calls it again if the data was [unreadable](crate::Error::is_unreadable).

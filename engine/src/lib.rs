@@ -25,7 +25,6 @@
 
 mod compaction;
 mod engine;
-mod error;
 mod manifest;
 mod memory;
 mod memtable;
@@ -60,7 +59,7 @@ pub use engine::{
     Commit, Durability, Engine, EngineOptions, PendingBatch, RESTORING_FILE, group_dir, log_dir,
     state_dir,
 };
-pub use error::{Error, Result};
+pub use types::error::{Miss, Error, Result};
 pub use manifest::end::ManifestEnd;
 pub use manifest::{inspect_manifest, read_flushed};
 pub use memory::{MemoryBudget, MemoryUsage};
@@ -75,7 +74,7 @@ pub use table::Predecessor;
 #[doc(hidden)]
 pub use table::fuzzing;
 pub use table::{CachePriority, KeyspaceOptions, KeyspaceRules};
-pub use table::{Compression, MemoryReservation, Miss, inspect as inspect_table};
+pub use table::{Compression, MemoryReservation, inspect as inspect_table};
 pub use tree::ingest::stage_batch;
 pub use tree::lsm::Tree;
 pub use tree::multi_get::{PointRead, Wanted};

@@ -58,7 +58,7 @@ pub enum Error {
     Diverged(crate::Conflict),
     /// The cluster has been upgraded beyond this program.
     #[error(transparent)]
-    Version(#[from] crate::cluster::UnsupportedVersion),
+    Version(#[from] crate::version::UnsupportedVersion),
     /// An earlier error has stopped the replica. Its applied state can still be read.
     #[error("the replica has stopped: {reason}")]
     Stopped {

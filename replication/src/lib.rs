@@ -64,7 +64,9 @@
 
 pub mod cluster;
 mod disk_task;
+mod conflict;
 mod error;
+mod version;
 #[cfg(test)]
 mod golden;
 pub mod group;
@@ -74,6 +76,7 @@ mod raft;
 pub mod watermark;
 
 pub use disk_task::{DiskDone, DiskTask, HUNG_AFTER_US};
+pub use conflict::Conflict;
 pub use error::{Error, Result};
 pub use group::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use ids::{ReplicaId, Term};
@@ -90,7 +93,7 @@ pub use raft::message::{
 };
 pub use raft::options::{LeaseOptions, Options};
 pub use raft::recovery::history::{
-    COMMIT_POINT_FILE, CommitPoint, Comparison, Conflict, SEED_TERM_GAP, has_lost_commit_point,
+    COMMIT_POINT_FILE, CommitPoint, Comparison, SEED_TERM_GAP, has_lost_commit_point,
     stored_commit_point, sync_commit_point,
 };
 pub use raft::replica::RaftReplica;

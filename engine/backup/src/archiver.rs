@@ -47,7 +47,7 @@ use crate::format::{
 use crate::lease::{Holder, Lease};
 use crate::snapshot::Snapshot;
 use crate::upload::{self, Uploader};
-use crate::{
+use crate::{EMBEDDED, 
     Archive, Backup, Catalog, Error, Progress, Result, Retention, digest, now_ms, random_id,
 };
 
@@ -75,12 +75,6 @@ const RIVAL_GONE_AFTER: Duration = Duration::from_secs(300);
 const NO_BACKUP_YET: u64 = u64::MAX;
 /// The position of a hold that lets the whole log be trimmed.
 const HOLD_NOTHING: Index = Index(u64::MAX);
-
-/// The [program](Source::program) of a store that has no state machine.
-pub const EMBEDDED: &str = "embedded";
-
-/// The [program](Source::program) of the library's replicated stores.
-pub const REPLICATED: &str = "replicated";
 
 /// A store that can be backed up.
 pub trait Source: Send {

@@ -32,7 +32,6 @@ mod error;
 mod format;
 mod lease;
 mod orphans;
-mod owner;
 mod pipeline;
 mod progress;
 mod prune;
@@ -45,13 +44,13 @@ mod target;
 mod upload;
 mod verify;
 
-pub use archive::{Archive, Backup, Catalog};
-pub use archiver::{Archiver, Created, EMBEDDED, Embedded, GapMonitor, REPLICATED, Source};
+pub use archive::{Archive, Backup, Catalog, EMBEDDED, REPLICATED};
+pub use archiver::{Archiver, Created, Embedded, GapMonitor, Source};
 pub use details::details_at;
 pub use error::{Error, Result};
 pub use format::Election;
 #[doc(hidden)]
-pub use owner::NAME_FILE;
+pub use archive::owner::NAME_FILE;
 pub use progress::Progress;
 pub use prune::Pruned;
 pub use restore::{Point, RESTORED_FILE, Restore, Restored};

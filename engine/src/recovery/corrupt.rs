@@ -28,7 +28,7 @@ use strandline_disk::Disk;
 use strandline_wal::{Error as Corruption, Lsn};
 
 use crate::compaction::output::Storage;
-use crate::error::as_corruption;
+use crate::types::error::as_corruption;
 use crate::manifest::contents::Contents;
 use crate::manifest::replay::corruption;
 use crate::manifest::version::Version;

@@ -11,6 +11,7 @@
 //! disk, so its reads fail with a `Miss` instead. Another thread loads the miss into the cache, and
 //! the read is repeated. `PointRead::run_together` collects misses to load them together.
 
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use super::cache::Usage;
 use super::format::trailer::{Compression, Extent};
 use super::metadata::Piece;
 use super::reader::Table;
+use crate::types::error::Miss;
 use crate::Result;
 
 /// How a read uses the block cache and the disk.
@@ -54,24 +56,30 @@ pub(super) enum CacheUnit {
     Metadata(Piece),
 }
 
-/// The data that a read [without waiting](crate::View::without_waiting) did not find in memory.
-///
-/// After [`load`](Miss::load), the same read gets further, but it may need more data. A small cache
-/// may also evict the data first, so give up after a few attempts and use a read that waits.
-#[derive(Clone)]
-pub struct Miss {
+/// The contents of a [`Miss`].
+pub(super) struct Missing {
     pub(super) table: Arc<Table>,
     /// `None` if the table has yet to read its metadata as a whole.
     pub(super) unit: Option<CacheUnit>,
 }
 
-impl std::fmt::Debug for Miss {
+impl std::fmt::Debug for Missing {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         out.debug_tuple("Miss").field(&self.table.path()).field(&self.range()).finish()
     }
 }
 
+impl Missing {
+    fn range(&self) -> Range<usize> {
+        self.unit.map_or_else(|| self.table.metadata_range(), |unit| self.table.range_of(unit))
+    }
+}
+
 impl Miss {
+    fn missing(&self) -> &Missing {
+        (&*self.0 as &dyn Any).downcast_ref().expect("only a table reports a miss")
+    }
+
     /// Reads the data into the block cache, waiting for the disk. Any thread may call this.
     ///
     /// # Errors
@@ -101,6 +109,7 @@ impl Miss {
             if !seen.insert(miss.place()) {
                 continue;
             }
+            let miss = miss.missing();
             // Whole metadata is read one table at a time, because that of many tables would take
             // too much memory at once.
             match miss.unit {
@@ -122,15 +131,13 @@ impl Miss {
 
     /// Returns a value that is equal for the misses of the same data.
     pub(crate) fn place(&self) -> (*const Table, Option<(u64, u64)>) {
-        (Arc::as_ptr(&self.table), self.unit.map(|unit| self.table.cache_key(unit)))
+        let Missing { table, unit } = self.missing();
+(Arc::as_ptr(table), unit.map(|unit| table.cache_key(unit)))
     }
 
     /// Returns the number of bytes that [`load`](Miss::load) reads.
     pub fn size(&self) -> usize {
-        self.range().len()
+        self.missing().range().len()
     }
 
-    fn range(&self) -> Range<usize> {
-        self.unit.map_or_else(|| self.table.metadata_range(), |unit| self.table.range_of(unit))
-    }
 }

@@ -64,7 +64,6 @@ pub use dump::inspect;
 pub(crate) use format::filter::hash;
 pub(crate) use format::pointer;
 pub use format::trailer::Compression;
-pub use load::Miss;
 pub(crate) use load::ReadMode;
 pub(crate) use lookup::look_up;
 pub use predecessor::Predecessor;

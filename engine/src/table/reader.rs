@@ -25,7 +25,7 @@ use super::format::footer::{FOOTER_LEN, Footer, HEADER_LEN, Header, decode_heade
 use super::format::index::{BlockEntry, BlockIndex, check_count};
 use super::format::properties;
 use super::format::trailer::{self, Compression, Extent};
-use super::load::{CacheUnit, Miss, ReadMode};
+use super::load::{CacheUnit, Missing, ReadMode};
 use super::lookup::{Lookup, Successes};
 use super::lost::LostFile;
 use super::metadata::{Fetched, Metadata, Piece, relative};
@@ -657,7 +657,7 @@ impl Table {
 
     fn miss(&self, unit: Option<CacheUnit>) -> Error {
         let table = self.this.upgrade().expect("the caller holds the table");
-        Error::NotInMemory(Miss { table, unit })
+        Error::NotInMemory(crate::Miss(Arc::new(Missing { table, unit })))
     }
 
     /// Reads `unit` from the file, verifies it and adds it to the cache if `mode` allows.

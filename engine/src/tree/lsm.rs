@@ -35,7 +35,7 @@ use strandline_disk::Disk;
 
 use crate::compaction::flush::{Ingested, Sealed};
 use crate::compaction::output::Storage;
-use crate::error::as_corruption;
+use crate::types::error::as_corruption;
 use crate::manifest::edit::{Edit, MACHINE_STATE_LEN_MAX};
 use crate::manifest::version::Version;
 use crate::manifest::{Manifest, table_of_name};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crc32fast::Hasher;
 use strandline_disk::{File, OpenMode, twice};
 
-use crate::error::as_corruption;
+use crate::types::error::as_corruption;
 use crate::manifest::edit::Edit;
 use crate::manifest::replay::corruption;
 use crate::table::{Table, TableId, or_missing};

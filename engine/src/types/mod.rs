@@ -1,11 +1,12 @@
-//! The types that every layer shares: keys, batches, log entries, keyspaces, and the traits for
-//! reading. Nothing here does I/O.
+//! The types that every layer shares: keys, batches, log entries, keyspaces, errors, and the traits
+//! for reading. Nothing here does I/O.
 
 pub(crate) mod batch;
 pub(crate) mod bytes;
 pub(crate) mod cursor;
 pub(crate) mod entry;
 pub(crate) mod epochs;
+pub(crate) mod error;
 pub(crate) mod fragment;
 pub(crate) mod group;
 pub(crate) mod key;

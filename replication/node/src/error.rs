@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use strandline_replication::cluster::ChangeError;
 use strandline_replication::group::{NodeId, Refusal, nodes};
 
-use crate::transport::secret;
+use crate::secret;
 
 /// The result of an operation on a node or group.
 pub type Result<T> = std::result::Result<T, Error>;

@@ -69,6 +69,7 @@ mod options;
 mod passwords;
 #[doc(hidden)]
 pub mod platform;
+pub mod secret;
 mod sync;
 #[doc(hidden)]
 pub mod transport;
@@ -79,12 +80,12 @@ pub use group::client::Proposed;
 #[doc(hidden)]
 pub use group::network::control::FENCED_FILE;
 pub use group::network::services::{REQUEST_LEN_MAX, RequestError, service};
-pub use group::{ClusterStatus, GroupHandle, GroupStatus, TICK};
+pub use group::{ClusterStatus, GroupHandle, GroupStatus};
 pub use joining::Joining;
 pub use node::{Groups, Hosted, Node, check_zone};
 #[doc(hidden)]
 pub use node::{check_forgotten_groups, with_placement};
-pub use options::{GroupOptions, LocalData, NodeOptions};
+pub use options::{TICK, GroupOptions, LocalData, NodeOptions};
 pub use passwords::{PasswordSource, Passwords};
 pub use strandline_engine::{
     Batch, Changes, Direction, EngineOptions, Entry, EntryHeader, Error as StorageError, Index,

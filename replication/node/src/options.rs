@@ -12,7 +12,10 @@ use strandline_replication::group::nodes::Listed;
 use strandline_replication::{LeaseOptions, Options};
 
 use crate::transport::{Secret, Security};
-use crate::{Error, Result, TICK};
+use crate::{Error, Result};
+
+/// The unit of a replica's logical time.
+pub const TICK: Duration = Duration::from_millis(10);
 
 /// A leader sends this many heartbeats per election timeout, because some may be late or lost.
 const HEARTBEATS_PER_ELECTION: u32 = 5;

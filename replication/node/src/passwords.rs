@@ -9,7 +9,7 @@ use strandline_replication::cluster::ClusterMap;
 use strandline_replication::cluster::joining::Call;
 
 use crate::Secret;
-use crate::transport::secret::MAC_LEN;
+use crate::secret::MAC_LEN;
 
 /// The most proofs in a call. Each is a guess, and a call is delayed only once.
 const PROOFS_MAX: usize = 16;

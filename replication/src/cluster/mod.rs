@@ -36,7 +36,8 @@ pub use controller::{
     election_timeout_for, group_round_trip,
 };
 pub use detector::{Health, Leader, Liveness};
-pub use map::formats::{ClusterVersion, Formats, UnsupportedVersion};
+pub use crate::version::{ClusterVersion, UnsupportedVersion};
+pub use map::formats::Formats;
 pub use map::rules::{BLOCK_LEN, RULES_MAX, Rule, RuleStage, Rules};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};
 pub use map::{

@@ -14,13 +14,9 @@ use crate::convert::Converter;
 use crate::libraries::{self, JsonSettings};
 use crate::library::Library;
 use crate::memory::Pool;
-use crate::run::Run;
+use crate::run::{INSTRUCTIONS_MAX, Run};
 use crate::stack::{self, Buffers};
-use crate::{Error, Script};
-
-/// The most Lua instructions that one run may execute. This takes a few seconds. A step of matching
-/// a string pattern counts as an instruction.
-pub const INSTRUCTIONS_MAX: u64 = 500_000_000;
+use crate::{Error, Host, Script};
 
 /// The most memory that the interpreter may use, in bytes. It includes the compiled scripts.
 pub const MEMORY_MAX: usize = 128 << 20;
@@ -39,24 +35,6 @@ const LIBRARY_CHUNK_NAME: &str = "@user_function";
 /// The most instructions that loading a library may execute. This takes about as long as Redis's
 /// limit of half a second.
 const LOAD_INSTRUCTIONS_MAX: u64 = 50_000_000;
-
-/// Executes the commands that a script calls.
-pub trait Host {
-    /// Executes a command and writes exactly one reply, which may be an error reply.
-    ///
-    /// `command` holds the name and the arguments, and is never empty.
-    ///
-    /// # Errors
-    ///
-    /// A text that ends the run as [`Error::Aborted`]. The script cannot catch it.
-    fn call(&mut self, command: &[Vec<u8>], reply: &mut Reply<'_>) -> Result<(), String>;
-
-    /// Returns whether the user may run a command, or `None` if there is no such command.
-    fn is_allowed(&self, command: &[Vec<u8>]) -> Option<bool>;
-
-    /// Learns of an error reply that is the script's result, or a part of it.
-    fn note_returned_error(&mut self, _text: &str) {}
-}
 
 /// The host of a library that is being loaded, whose code has no way to call it.
 struct NoCommands;

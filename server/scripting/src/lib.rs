@@ -37,6 +37,7 @@
 mod cache;
 mod convert;
 mod eval;
+mod host;
 mod interpreter;
 mod libraries;
 mod library;
@@ -48,7 +49,9 @@ mod stack;
 mod tests;
 
 pub use eval::{CacheChange, NO_SCRIPT, Scripts};
-pub use interpreter::{Host, INSTRUCTIONS_MAX, Interpreter, MEMORY_MAX};
+pub use host::Host;
+pub use interpreter::{Interpreter, MEMORY_MAX};
+pub use run::INSTRUCTIONS_MAX;
 pub use script::Script;
 
 /// The longest reply of a script, and the longest string that an encoder builds, in bytes.

@@ -7,8 +7,11 @@ use std::sync::Arc;
 use strandline_redis::memory::{Meter, Part};
 use strandline_redis::state::kill_switch::KillSwitch;
 
-use crate::INSTRUCTIONS_MAX;
 use crate::memory::Share;
+
+/// The most Lua instructions that one run may execute. This takes a few seconds. A step of matching
+/// a string pattern counts as an instruction.
+pub const INSTRUCTIONS_MAX: u64 = 500_000_000;
 
 /// Buffers and sources of at most this many bytes need no check of the memory.
 pub(crate) const SHORT_LEN_MAX: usize = 64 << 10;

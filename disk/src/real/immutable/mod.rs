@@ -134,7 +134,7 @@ impl File for ImmutableFile {
 
 /// Performs `reads` at the same time. Returns `None` if that is not possible for these files or on
 /// this system. A read that fails or is short has the result `None`.
-pub(crate) fn read_concurrently(reads: &[ReadRequest<'_>]) -> Option<Vec<Option<Vec<u8>>>> {
+fn read_concurrently(reads: &[ReadRequest<'_>]) -> Option<Vec<Option<Vec<u8>>>> {
     // The batch keeps all its files open, even those that lose their descriptors meanwhile. Several
     // batches could thus use up the last ones of the process.
     let limit = Limit::current();
@@ -152,6 +152,32 @@ pub(crate) fn read_concurrently(reads: &[ReadRequest<'_>]) -> Option<Vec<Option<
     drop(files);
     None
 }
+
+/// Performs each of `reads` like [`ReadRequest::read`], but keeps them in flight at the same time.
+///
+/// [Immutable](crate::OpenMode::Immutable) files of the real disk use io_uring if it is available.
+/// Otherwise all ranges are [prefetched](File::prefetch) before the first one is read.
+pub fn read_together(reads: &[ReadRequest<'_>]) -> Vec<Result<Vec<u8>>> {
+    if let [only] = reads {
+        return vec![only.read()];
+    }
+
+    let results = read_concurrently(reads).unwrap_or_else(|| {
+        for read in reads {
+            read.file.prefetch(read.offset, u64::try_from(read.len).unwrap_or(u64::MAX));
+        }
+        vec![None; reads.len()]
+    });
+
+    // `None` means that the range was not read concurrently, or that this failed or was short. An
+    // ordinary read then fetches the range or reports the error.
+    results
+        .into_iter()
+        .zip(reads)
+        .map(|(bytes, read)| bytes.map_or_else(|| read.read(), Ok))
+        .collect()
+}
+
 
 #[cfg(test)]
 mod tests {

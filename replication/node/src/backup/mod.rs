@@ -24,7 +24,7 @@ use crate::platform::clock::{Delay, Instant};
 use crate::platform::disk;
 use crate::platform::thread::{self, block_on};
 use crate::sync::until;
-use crate::transport::secret::open_private;
+use crate::secret::open_private;
 use crate::{Application, GroupHandle, Node};
 
 pub use strandline_backup::{

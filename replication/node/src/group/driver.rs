@@ -52,10 +52,7 @@ use crate::platform::clock::{self, Instant};
 use crate::sync::lock;
 use crate::transport::link::{PIECE_LEN, ROUTINE_LEN_MAX};
 use crate::transport::{Frame, FrameKind, Peers, Stripe};
-use crate::{GroupOptions, StorageError, memory};
-
-/// The unit of a replica's logical time.
-pub const TICK: Duration = Duration::from_millis(10);
+use crate::{TICK, GroupOptions, StorageError, memory};
 
 /// The most ticks in one idle pass. It equals the shortest interval between heartbeats, in ticks.
 const IDLE_TICKS: u32 = 3;

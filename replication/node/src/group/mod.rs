@@ -46,7 +46,6 @@ use local::Local;
 use network::Network;
 use replicated::Replicated;
 
-pub use driver::TICK;
 
 /// A handle to a group. Clones refer to the same group and can be used from any thread.
 #[derive(Clone)]

@@ -16,7 +16,6 @@ mod datagrams;
 pub mod link;
 mod noise;
 pub mod peers;
-pub mod secret;
 mod stage;
 mod stripe;
 #[cfg(feature = "tls")]
@@ -28,7 +27,7 @@ pub use calls::{Greeter, Greeting};
 pub use datagrams::DatagramStats;
 pub use link::{Frame, FrameKind};
 pub use peers::{Inbox, Peers, Security};
-pub use secret::Secret;
+pub use crate::secret::{self, Secret};
 pub use stage::{TlsStage, UnknownTlsStage};
 pub use stripe::Stripe;
 

@@ -31,7 +31,6 @@
 //! a missing, old or damaged one cannot report a conflict that does not exist. A log that does not
 //! reach the recorded entry when the replica opens has lost entries (see `replica/open.rs`).
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -45,7 +44,7 @@ use crate::raft::applied_state::terms::{Terms, UNKNOWN_MARK};
 use crate::raft::core::Core;
 use crate::raft::message::{Body, Envelope, History, TermStart};
 use crate::watermark::{self, open_or_create};
-use crate::{Result, Term};
+use crate::{Conflict, Result, Term};
 
 /// The *seed*, which is the survivor from which a group is rebuilt, skips this many terms. Clients
 /// and other nodes prefer the leader with the highest term, and the lost members may have held
@@ -57,45 +56,6 @@ pub const SEED_TERM_GAP: u64 = 1_000_000;
 pub const COMMIT_POINT_FILE: &str = "commit-point";
 const MAGIC: [u8; 4] = *b"SLCP";
 const LEN: usize = 36;
-
-/// The evidence that a group has two histories.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Conflict {
-    /// The group.
-    pub group: GroupId,
-    /// The first entry that is known to differ.
-    pub index: Index,
-    /// The node that has found the conflict, and the term of that entry there.
-    pub own: (NodeId, Term),
-    /// A node with the other history, and the term of that entry there.
-    pub other: (NodeId, Term),
-    /// The last entry that the first node knows to be committed.
-    pub committed: Index,
-}
-
-impl fmt::Display for Conflict {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Conflict { group, index, own: (own, own_term), other: (other, other_term), committed } =
-            *self;
-
-        write!(out, "two histories of group {group} exist, and differ from entry {index} on: ")?;
-        if own_term == other_term {
-            write!(out, "nodes {own} and {other} have it from two elections of term {own_term}")?;
-        } else {
-            write!(
-                out,
-                "it has term {own_term} on node {own} and term {other_term} on node {other}"
-            )?;
-        }
-        write!(
-            out,
-            "; node {own} keeps its copy, which is committed up to entry {committed}; a node was \
-             probably rolled back, and each history can have acknowledged writes that the other \
-             lacks; delete no directory, and follow \"Two histories exist\" in the \
-             troubleshooting guide"
-        )
-    }
-}
 
 /// An entry that is known to be committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -25,7 +25,7 @@ use super::error::{Error, Result};
 use crate::sync::lock;
 use crate::transport::NO_NODE;
 use crate::transport::noise::MESSAGE_LEN;
-use crate::transport::secret::Secret;
+use crate::secret::Secret;
 use crate::transport::{Security, Stripe, TlsStage};
 
 /// The newest version of the handshake, the frames and the group messages.

@@ -1,5 +1,9 @@
 //! The errors of the engine.
 
+use std::any::Any;
+use std::fmt::Debug;
+use std::sync::Arc;
+
 use strandline_wal::Error as Corruption;
 
 use crate::{BATCH_LEN_MAX, Index, KEY_LEN_MAX, VALUE_LEN_MAX};
@@ -142,7 +146,7 @@ pub enum Error {
     },
     /// A read [without waiting](crate::View::without_waiting) needs data from the disk.
     #[error("the data is not in memory")]
-    NotInMemory(crate::Miss),
+    NotInMemory(Miss),
     /// A manual compaction was [cancelled](crate::Engine::cancel_manual_compactions).
     #[error("the compaction was cancelled")]
     Cancelled,
@@ -184,5 +188,23 @@ pub(crate) fn as_corruption(error: Error) -> Result<Corruption> {
         }
         Error::Wal(error) if error.is_unreadable() => Ok(error),
         other => Err(other),
+    }
+}
+
+/// The data that a read [without waiting](crate::View::without_waiting) did not find in memory.
+///
+/// After [`load`](Miss::load), the same read gets further, but it may need more data. A small cache
+/// may also evict the data first, so give up after a few attempts and use a read that waits.
+#[derive(Clone)]
+pub struct Miss(pub(crate) Arc<dyn Opaque>);
+
+/// Data of a higher layer that an error carries.
+pub(crate) trait Opaque: Any + Debug + Send + Sync {}
+
+impl<T: Any + Debug + Send + Sync> Opaque for T {}
+
+impl Debug for Miss {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(out)
     }
 }

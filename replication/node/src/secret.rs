@@ -144,12 +144,12 @@ impl Secret {
     }
 
     /// Returns the secrets that a peer may present.
-    pub(super) fn accepted(&self) -> impl Iterator<Item = &Secret> {
+    pub(crate) fn accepted(&self) -> impl Iterator<Item = &Secret> {
         [self].into_iter().chain(self.alternative.as_deref())
     }
 
     /// Derives the key of the Noise handshake.
-    pub(super) fn preshared_key(&self) -> PresharedKey {
+    pub(crate) fn preshared_key(&self) -> PresharedKey {
         self.mac().chain_update(b"strandline noise key").finalize().into_bytes().into()
     }
 

@@ -10,18 +10,25 @@
 //! *tip* records where it ends. The *era* rises whenever the store's clock goes back, so times are
 //! compared as `(era, time)`.
 
+pub(crate) mod owner;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use strandline_engine::{GroupId, Index};
 
-use crate::archiver::{EMBEDDED, REPLICATED};
 use crate::error::unless_damaged;
 use crate::format::{
     self, BACKUPS, BackupId, CHUNKS, Invalid, Json, LOG, Manifest, Segment, SegmentName, TIPS, Tip,
 };
-use crate::owner::Owner;
+use self::owner::Owner;
 use crate::{Error, Result, Target};
+
+/// The [program](Source::program) of a store that has no state machine.
+pub const EMBEDDED: &str = "embedded";
+
+/// The [program](Source::program) of the library's replicated stores.
+pub const REPLICATED: &str = "replicated";
 
 /// The backups and the archived log of one group.
 #[derive(Clone, Debug)]
