@@ -87,10 +87,10 @@ mod commit;
 mod fixture;
 mod keys;
 mod open;
+mod options;
 mod roles;
 mod state;
 mod store;
-mod test_scope;
 pub mod testing;
 mod types;
 mod upkeep;
@@ -105,7 +105,7 @@ pub use api::bulk::ingest::Ingestion;
 #[cfg(feature = "typed")]
 #[doc(hidden)]
 pub use api::bulk::recorded_types::{KeyForm, RecordedTypes};
-pub use api::changes::{Change, ChangeFeed, Commit, Position};
+pub use api::changes::{Change, ChangeFeed, Commit};
 pub use api::db::Db;
 pub use api::handles::async_iter::AsyncIter;
 pub use api::handles::batch::Batch;
@@ -115,7 +115,7 @@ pub use api::handles::keyspace::Keyspace;
 pub use api::handles::snapshot::Snapshot;
 pub use api::handles::transaction::Transaction;
 pub use api::handles::view::{Readable, View};
-pub use api::leadership::{Leadership, LeadershipFeed};
+pub use api::leadership::LeadershipFeed;
 #[cfg(feature = "typed")]
 pub use api::machine::{Machine, MachineHandle};
 #[cfg(feature = "backup")]
@@ -129,6 +129,7 @@ pub use api::operating::salvage::{LostRange, Salvaged, salvage};
 pub use api::replicated;
 pub use keys::range::KeyRange;
 pub use keys::traits::{AsKey, AsPrefix, AsValue, Bytes, KeyType, ValueType};
+pub use options::Options;
 #[doc(hidden)]
 pub use roles::local::journal::{backups as journal_backups, discard as discard_journal};
 #[doc(hidden)]
@@ -140,7 +141,8 @@ pub use strandline_engine::{
 pub use strandline_engine::{CachePriority, Compression};
 pub use types::error::{CommandError, Error, Holder, Result, StorageError};
 pub use types::health::{Health, Problem, ProblemKind, Severity};
-pub use types::options::Options;
+pub use types::leadership::Leadership;
+pub use types::position::Position;
 pub use types::statistics::Statistics;
 
 /// Compiles and runs the code in the README.

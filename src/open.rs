@@ -86,7 +86,7 @@ impl Options {
     ///
     /// Those of [`Db::open`], [`Error::NotFound`], and [`Error::InvalidArgument`] if an option is out of range.
     pub fn open(&self, path: impl AsRef<Path>) -> Result<Db> {
-        if let Some(disk) = crate::test_scope::disk_for(path.as_ref()) {
+        if let Some(disk) = crate::api::test_scope::disk_for(path.as_ref()) {
             return (disk.open)(path.as_ref(), self);
         }
 

@@ -99,11 +99,11 @@ pub use local_path::check_local_path;
 pub use parallel::parallel_map;
 pub use platform::is_portable;
 pub use read::{ReadRequest, addressable_len, twice};
-pub use real::immutable::read_together;
 pub use real::RealDisk;
 pub use real::immutable::descriptors::{
     descriptor_share, give_back_descriptors_after, keep_to_descriptor_share,
 };
+pub use real::immutable::read_together;
 pub use real::probe::{
     Mount, ProbeReport, ProbeResult, SyncMethodReport, durability_warning, probe,
 };

@@ -59,7 +59,6 @@ pub use engine::{
     Commit, Durability, Engine, EngineOptions, PendingBatch, RESTORING_FILE, group_dir, log_dir,
     state_dir,
 };
-pub use types::error::{Miss, Error, Result};
 pub use manifest::end::ManifestEnd;
 pub use manifest::{inspect_manifest, read_flushed};
 pub use memory::{MemoryBudget, MemoryUsage};
@@ -87,6 +86,7 @@ pub use tree::work::Worked;
 pub use types::batch::{Batch, Op, OpKind};
 pub use types::entry::{ENTRY_HEADER_LEN, Entry, EntryHeader, EntryKind};
 pub use types::epochs::Epochs;
+pub use types::error::{Error, Miss, Result};
 pub use types::fragment::{Join, decode_fragment, discard_entry, fragment_entry};
 pub use types::group::GroupId;
 pub use types::keyspace::{KEYSPACE_DEFAULT_NAME, KEYSPACE_NAME_LEN_MAX, KeyspaceName};

@@ -63,20 +63,20 @@
 //! recognizes retries. Most programs should use it.
 
 pub mod cluster;
-mod disk_task;
 mod conflict;
+mod disk_task;
 mod error;
-mod version;
 #[cfg(test)]
 mod golden;
 pub mod group;
 mod ids;
 mod raft;
+mod version;
 #[doc(hidden)]
 pub mod watermark;
 
-pub use disk_task::{DiskDone, DiskTask, HUNG_AFTER_US};
 pub use conflict::Conflict;
+pub use disk_task::{DiskDone, DiskTask, HUNG_AFTER_US};
 pub use error::{Error, Result};
 pub use group::{Request, SESSION_WINDOW, SESSIONS_MAX};
 pub use ids::{ReplicaId, Term};

@@ -54,4 +54,3 @@ pub struct UnsupportedVersion {
     /// The newest version of the program.
     pub supported: ClusterVersion,
 }
-

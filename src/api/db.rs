@@ -13,14 +13,14 @@ use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_engine as engine;
 use strandline_engine::{KEYSPACE_DEFAULT_NAME, KeyspaceId};
 
-use super::changes::skip_empty_entries;
 use super::handles::closure;
 use super::handles::retry::{transact, transact_async};
 use super::handles::schemas;
+use super::operating::erase;
 use crate::commit::{Action, Write, is_internal};
 use crate::keys::layout::{Layout, TypeNames};
 use crate::store::Store;
-use crate::upkeep::cleaning::{erase, purge};
+use crate::upkeep::cleaning::purge;
 use crate::{
     Batch, Bytes, ChangeFeed, Error, KeyType, Keyspace, Options, Position, Readable, Result,
     Snapshot, Statistics, Transaction, ValueType, View,
@@ -50,11 +50,11 @@ impl Destination {
         let mut wal = Options::default().engine.wal;
 
         // Under a crash test, the copy goes to the simulated disk.
-        let of_test = || Some(crate::test_scope::disk_for(path)?.mount());
+        let of_test = || Some(super::test_scope::disk_for(path)?.mount());
         let own = source.runtime().is_simulated().then(|| Arc::clone(source.location().0));
         if let Some(disk) = own.or_else(of_test) {
-            wal.new_log_id = crate::test_scope::log_id(path);
-            return Ok(Self { disk, dir: crate::test_scope::resolve(path), wal });
+            wal.new_log_id = super::test_scope::log_id(path);
+            return Ok(Self { disk, dir: super::test_scope::resolve(path), wal });
         }
 
         // The destination may be another file system, and plain fsync works on all of them.
@@ -658,7 +658,7 @@ impl Db {
     pub fn erase_deleted(&self) -> Result<()> {
         #[cfg(feature = "backup")]
         let _hurry = self.store().monitor().backups().map(|backups| backups.hurry());
-        erase::run(self.store(), skip_empty_entries)
+        erase::run(self.store())
     }
 
     /// Returns [the store's time](Transaction::now) to that of the clock, after a clock that was

@@ -1,4 +1,4 @@
-//! The public API. `lib.rs` exports its names, and nothing but `testing` imports from here.
+//! The public API. `lib.rs` exports its names, and only `open` and `testing` import from here.
 
 #[cfg(feature = "typed")]
 pub mod bindings;
@@ -12,3 +12,4 @@ pub(crate) mod machine;
 pub(crate) mod operating;
 #[cfg(feature = "replicated")]
 pub mod replicated;
+pub(crate) mod test_scope;

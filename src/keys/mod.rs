@@ -19,6 +19,7 @@ pub(crate) mod overlay;
 pub(crate) mod range;
 #[cfg_attr(not(feature = "typed"), allow(dead_code))]
 pub(crate) mod schema;
+pub(crate) mod temporary;
 pub(crate) mod traits;
 #[cfg(feature = "typed")]
 pub(crate) mod typed;

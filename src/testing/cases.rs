@@ -17,7 +17,7 @@ use strandline_disk::simulated::{self, PER_MILLE, Random, Survival};
 use strandline_disk::text::quoted;
 
 use super::TestDisk;
-use crate::test_scope::Scope;
+use crate::api::test_scope::Scope;
 
 /// The environment variable that names a case, as `FAULT/OPERATION/OUTCOME`.
 pub(super) const REPLAY: &str = "STRANDLINE_REPLAY";

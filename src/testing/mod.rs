@@ -34,15 +34,15 @@ use std::time::{Duration, SystemTime};
 use strandline_disk::runtime::Stepped;
 use strandline_disk::{Disk, SimulatedDisk};
 
+use crate::api::test_scope::{Substitute, log_id, resolve};
 use crate::commit::lock;
 use crate::roles::local::journal::PageCache;
 use crate::store::Store;
-use crate::test_scope::{Substitute, log_id, resolve};
 use crate::types::error::panic_message;
 use crate::{Db, Error, Options, Result, StorageError};
 
 #[doc(hidden)]
-pub use crate::test_scope::is_running;
+pub use crate::api::test_scope::is_running;
 pub use cases::Fault;
 #[doc(hidden)]
 pub use cases::{Failure, Stop, run};
@@ -113,7 +113,7 @@ impl TestDisk {
         options.validate_for_test()?;
         #[cfg(feature = "replicated")]
         if options.node.is_some() {
-            return Err(crate::test_scope::replication_refused());
+            return Err(crate::api::test_scope::replication_refused());
         }
 
         strandline_engine::check_path(path.as_ref())?;

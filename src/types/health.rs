@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::{Db, Error};
+use crate::Error;
 
 /// The problems of a store, as one node sees them. See [`Db::health`].
 ///
@@ -92,31 +92,6 @@ pub enum ProblemKind {
     /// minute, or commits have waited 45 seconds to be archived. The node that uploads also reports
     /// a target that has not answered for 3 seconds, plus one for each MiB that is being written.
     BackupLate,
-}
-
-impl Db {
-    /// Says whether all is well with the store on this node. The call waits neither for the disk
-    /// nor for another node, so it suits a health endpoint, also in async code.
-    ///
-    /// A problem is listed for as long as it lasts. The store also logs its beginning and its end
-    /// through [`tracing`].
-    ///
-    /// ```
-    /// # let db = strandline::Db::temporary()?;
-    /// let health = db.health();
-    /// assert!(health.is_ok());
-    /// for problem in &health.problems {
-    ///     eprintln!("{}: {} {}", problem.severity, problem.description, problem.remedy);
-    /// }
-    /// # Ok::<(), strandline::Error>(())
-    /// ```
-    pub fn health(&self) -> Health {
-        let problems = match self.store().writer() {
-            Ok(writer) => self.store().monitor().problems(&writer),
-            Err(error) => vec![Problem::of_stop(&error)],
-        };
-        Health { problems }
-    }
 }
 
 impl Health {

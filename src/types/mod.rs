@@ -1,8 +1,7 @@
-//! The plain data that all other folders share: errors, positions, reports and settings.
+//! The plain data that all other folders share: errors, positions and reports.
 
 pub(crate) mod error;
 pub(crate) mod health;
-#[cfg(feature = "replicated")]
-pub(crate) mod node_options;
-pub(crate) mod options;
+pub(crate) mod leadership;
+pub(crate) mod position;
 pub(crate) mod statistics;

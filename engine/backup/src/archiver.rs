@@ -47,8 +47,9 @@ use crate::format::{
 use crate::lease::{Holder, Lease};
 use crate::snapshot::Snapshot;
 use crate::upload::{self, Uploader};
-use crate::{EMBEDDED, 
-    Archive, Backup, Catalog, Error, Progress, Result, Retention, digest, now_ms, random_id,
+use crate::{
+    Archive, Backup, Catalog, EMBEDDED, Error, Progress, Result, Retention, digest, now_ms,
+    random_id,
 };
 
 /// A base is reused while `bytes of log after it <= bytes of the base / LOG_PER_BASE_DIVISOR`, so a

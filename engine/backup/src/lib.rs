@@ -44,13 +44,13 @@ mod target;
 mod upload;
 mod verify;
 
+#[doc(hidden)]
+pub use archive::owner::NAME_FILE;
 pub use archive::{Archive, Backup, Catalog, EMBEDDED, REPLICATED};
 pub use archiver::{Archiver, Created, Embedded, GapMonitor, Source};
 pub use details::details_at;
 pub use error::{Error, Result};
 pub use format::Election;
-#[doc(hidden)]
-pub use archive::owner::NAME_FILE;
 pub use progress::Progress;
 pub use prune::Pruned;
 pub use restore::{Point, RESTORED_FILE, Restore, Restored};

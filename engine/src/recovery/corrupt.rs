@@ -28,7 +28,6 @@ use strandline_disk::Disk;
 use strandline_wal::{Error as Corruption, Lsn};
 
 use crate::compaction::output::Storage;
-use crate::types::error::as_corruption;
 use crate::manifest::contents::Contents;
 use crate::manifest::replay::corruption;
 use crate::manifest::version::Version;
@@ -36,6 +35,7 @@ use crate::manifest::{CURRENT, Manifest, replay_current, table_of_name};
 use crate::recovery::copy::{Copied, FileCopy};
 use crate::table::file_name;
 use crate::tree::lsm::{LIST_LOCK, remove_orphans};
+use crate::types::error::as_corruption;
 use crate::{Index, Options, Result, Tree};
 
 /// The maximum number of corrupt files that are kept.

@@ -22,8 +22,8 @@ use super::cache::Usage;
 use super::format::trailer::{Compression, Extent};
 use super::metadata::Piece;
 use super::reader::Table;
-use crate::types::error::Miss;
 use crate::Result;
+use crate::types::error::Miss;
 
 /// How a read uses the block cache and the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -120,7 +120,7 @@ impl Miss {
 
         let reads: Vec<ReadRequest<'_>> =
             units.iter().map(|(table, unit, _)| table.request(table.range_of(*unit))).collect();
-        let _in_flight = misses.first().map(|miss| miss.table.disk_reads().begin());
+        let _in_flight = misses.first().map(|miss| miss.missing().table.disk_reads().begin());
         for ((table, unit, outcome), read) in units.into_iter().zip(read_together(&reads)) {
             let stored = table.conclude_read(read);
             let decoded = stored.and_then(|stored| table.decode(unit, stored));
@@ -132,12 +132,11 @@ impl Miss {
     /// Returns a value that is equal for the misses of the same data.
     pub(crate) fn place(&self) -> (*const Table, Option<(u64, u64)>) {
         let Missing { table, unit } = self.missing();
-(Arc::as_ptr(table), unit.map(|unit| table.cache_key(unit)))
+        (Arc::as_ptr(table), unit.map(|unit| table.cache_key(unit)))
     }
 
     /// Returns the number of bytes that [`load`](Miss::load) reads.
     pub fn size(&self) -> usize {
         self.missing().range().len()
     }
-
 }

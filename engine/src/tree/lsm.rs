@@ -35,7 +35,6 @@ use strandline_disk::Disk;
 
 use crate::compaction::flush::{Ingested, Sealed};
 use crate::compaction::output::Storage;
-use crate::types::error::as_corruption;
 use crate::manifest::edit::{Edit, MACHINE_STATE_LEN_MAX};
 use crate::manifest::version::Version;
 use crate::manifest::{Manifest, table_of_name};
@@ -52,6 +51,7 @@ use crate::tree::work::backlog::Gauges;
 use crate::tree::work::compactions::Compactions;
 use crate::tree::work::flushes::Flushes;
 use crate::types::batch::LARGE_BATCH_LEN;
+use crate::types::error::as_corruption;
 use crate::types::key::{FullRange, full_key};
 use crate::types::keyspace::Keyspaces;
 use crate::types::keyspace_entry::Renaming;

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use crc32fast::Hasher;
 use strandline_disk::{File, OpenMode, twice};
 
-use crate::types::error::as_corruption;
 use crate::manifest::edit::Edit;
 use crate::manifest::replay::corruption;
 use crate::table::{Table, TableId, or_missing};
 use crate::tree::lsm::LIST_LOCK;
+use crate::types::error::as_corruption;
 use crate::{Error, Tree, VerifyReport};
 
 /// The size of one read, in bytes.

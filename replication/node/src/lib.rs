@@ -85,7 +85,7 @@ pub use joining::Joining;
 pub use node::{Groups, Hosted, Node, check_zone};
 #[doc(hidden)]
 pub use node::{check_forgotten_groups, with_placement};
-pub use options::{TICK, GroupOptions, LocalData, NodeOptions};
+pub use options::{GroupOptions, LocalData, NodeOptions, TICK};
 pub use passwords::{PasswordSource, Passwords};
 pub use strandline_engine::{
     Batch, Changes, Direction, EngineOptions, Entry, EntryHeader, Error as StorageError, Index,

@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
-use super::noise::PresharedKey;
 use crate::platform::disk::private::{Exposure, exposure};
 
 /// The minimum length in bytes. A shorter secret could be guessed from a recorded handshake.
@@ -149,7 +148,7 @@ impl Secret {
     }
 
     /// Derives the key of the Noise handshake.
-    pub(crate) fn preshared_key(&self) -> PresharedKey {
+    pub(crate) fn preshared_key(&self) -> [u8; MAC_LEN] {
         self.mac().chain_update(b"strandline noise key").finalize().into_bytes().into()
     }
 

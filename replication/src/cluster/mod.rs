@@ -26,6 +26,7 @@ pub mod paxos;
 pub mod planner;
 mod recover;
 
+pub use crate::version::{ClusterVersion, UnsupportedVersion};
 pub use change::in_sync::{InSyncChange, Mode, ModeChange};
 pub use change::{
     DATABASES_MAX, DatabaseChange, MapChange, MapError, RoleChange, RuleChange, RuleStep,
@@ -36,7 +37,6 @@ pub use controller::{
     election_timeout_for, group_round_trip,
 };
 pub use detector::{Health, Leader, Liveness};
-pub use crate::version::{ClusterVersion, UnsupportedVersion};
 pub use map::formats::Formats;
 pub use map::rules::{BLOCK_LEN, RULES_MAX, Rule, RuleStage, Rules};
 pub use map::slots::{SLOT_COUNT, SlotSet, SlotTable};

@@ -19,4 +19,3 @@ pub trait Host {
     /// Learns of an error reply that is the script's result, or a part of it.
     fn note_returned_error(&mut self, _text: &str) {}
 }
-

@@ -7,8 +7,8 @@ use strandline_engine::KeyspaceId;
 
 use crate::commit::{Action, Write};
 use crate::keys::layout::Layout;
+use crate::keys::temporary::PREFIX;
 use crate::upkeep::cleaning::abandoned;
-use crate::upkeep::cleaning::abandoned::PREFIX;
 use crate::{Db, Error, Result};
 
 /// The hidden name includes up to this many bytes of the keyspace's future name, so that the
@@ -90,11 +90,6 @@ impl Drop for Temporary {
             self.db.store().wake_purger();
         }
     }
-}
-
-/// Returns the name that a hidden keyspace is going to have.
-pub(crate) fn future_name(name: &str) -> Option<&str> {
-    name.strip_prefix(PREFIX)?.splitn(3, '.').nth(2)?.strip_suffix('.')
 }
 
 #[cfg(test)]

@@ -42,8 +42,9 @@ use strandline_backup::{EMBEDDED, Restore};
 use strandline_disk::{Disk, RealDisk, SyncMethod};
 use strandline_engine::{Engine, EngineOptions, Epochs, Index};
 
+use crate::api::test_scope;
 use crate::upkeep::backups::open_archiver;
-use crate::{Db, StorageError, test_scope};
+use crate::{Db, StorageError};
 
 /// A failure that other calls can have too gets its usual variant. The others become
 /// [`Backup`](crate::Error::Backup), so that a corrupt backup is not taken for a corrupt store.

@@ -2,6 +2,8 @@
 
 #[cfg(feature = "backup")]
 pub mod backup;
+pub(crate) mod erase;
 #[cfg(feature = "metrics")]
 pub(crate) mod metrics;
+mod reports;
 pub(crate) mod salvage;

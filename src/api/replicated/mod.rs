@@ -33,7 +33,7 @@ mod local_data;
 mod node;
 mod restore;
 
-pub use crate::types::node_options::NodeOptions;
+pub use crate::options::node::NodeOptions;
 pub use group::{Group, Status};
 pub use node::{Node, Recovery};
 #[doc(hidden)]

@@ -118,8 +118,8 @@ impl Node {
     /// belongs to another program or is fenced, [`Error::Diverged`] if it holds another history than
     /// its cluster, or [`Error::Storage`] if the port is in use.
     pub fn open(dir: impl AsRef<Path>, options: NodeOptions) -> Result<Node> {
-        if crate::test_scope::is_running() {
-            return Err(crate::test_scope::replication_refused());
+        if crate::api::test_scope::is_running() {
+            return Err(crate::api::test_scope::replication_refused());
         }
         #[cfg(feature = "simulation")]
         if strandline_simulation::scheduler::Scheduler::current().is_some() {

@@ -71,8 +71,8 @@ pub fn restore_with(
     point: &Point,
     progress: &Progress,
 ) -> Result<RestoredCluster> {
-    if crate::test_scope::is_running() {
-        return Err(Error::InvalidInput(crate::test_scope::replication_refused().to_string()));
+    if crate::api::test_scope::is_running() {
+        return Err(Error::InvalidInput(crate::api::test_scope::replication_refused().to_string()));
     }
 
     // Each store is a replication group with an archive of its own. The layout lists the groups

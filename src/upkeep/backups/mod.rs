@@ -17,9 +17,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use strandline_backup::schedule::{Age, STALLED_AFTER, STOP_TIMEOUT, Status, is_overdue};
-use strandline_backup::{
-    Archiver, Embedded, Error, GapMonitor, Progress, Retention, Target, Watch,
-};
+use strandline_backup::{Archiver, Embedded, Error, GapMonitor, Progress, Target, Watch};
 use strandline_disk::Disk;
 use strandline_disk::pool::{Job, JobClass};
 use strandline_disk::sync::lock;
@@ -27,18 +25,12 @@ use strandline_engine::{GroupId, Index};
 
 use self::local::LocalStore;
 use self::worker::Worker;
+use crate::options::backups::Plan;
 use crate::writer::Writer;
 use crate::{Problem, ProblemKind, Result, Severity};
 
 /// New commits are archived at this interval. Each time adds an object to the target.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The arguments of `Options::backups`.
-#[derive(Clone, Debug)]
-pub(crate) struct Plan {
-    pub target: Target,
-    pub retention: Retention,
-}
 
 /// The schedule of one store.
 pub(crate) struct Backups {
@@ -87,19 +79,6 @@ pub(crate) struct Hurry<'a>(&'a Shared);
 impl Drop for Hurry<'_> {
     fn drop(&mut self) {
         self.0.state().erasures -= 1;
-    }
-}
-
-impl Plan {
-    pub(crate) fn validate(&self) -> Result<()> {
-        let reason = if self.retention.every < Duration::from_secs(1) {
-            "the interval between backups must be at least 1 second"
-        } else if self.retention.keep == 0 {
-            "at least one backup must be kept"
-        } else {
-            return Ok(());
-        };
-        Err(crate::Error::InvalidArgument(reason.into()))
     }
 }
 

@@ -23,12 +23,9 @@ use strandline_engine::{KeyspaceId, Rename, Renaming, View};
 
 use crate::commit::{Action, Write, is_internal};
 use crate::keys::layout::Layout;
+use crate::keys::temporary::PREFIX;
 use crate::writer::Writer;
 use crate::{Error, Result};
-
-/// The name of a temporary keyspace is `strandline.temporary.NODE.TOKEN.FUTURE_NAME.`, where the
-/// token makes it unique.
-pub(crate) const PREFIX: &str = "strandline.temporary.";
 
 /// Ends the name of a marked keyspace.
 const MARK: char = '~';
@@ -43,7 +40,7 @@ pub(crate) fn mark(keyspace: KeyspaceId, name: &str) -> Result<(String, Write)> 
 }
 
 /// Lists the temporary keyspaces, with their names and their owners.
-pub(super) fn list(view: &View) -> Vec<(KeyspaceId, String, u64)> {
+pub(crate) fn list(view: &View) -> Vec<(KeyspaceId, String, u64)> {
     let parse = |(id, stored): (KeyspaceId, String)| {
         let owner = stored.strip_prefix(PREFIX)?.split('.').next()?.parse().ok()?;
         Some((id, Layout::decode(&stored).name().to_owned(), owner))

@@ -12,17 +12,12 @@ use std::sync::{Arc, Mutex, Weak};
 use strandline_engine::{Engine, Index, KeyspaceId, LogHold, MemoryReservation};
 
 use crate::commit::lock;
-use crate::store::Store;
 
 /// One feed copies at most about this many bytes out of the WAL at a time.
 pub(crate) const READ_AHEAD_MAX: usize = 1 << 20;
 
 /// The bytes that all feeds of a store may read ahead, unless it has a memory budget.
 const ALL_READ_AHEAD_MAX: usize = 32 << 20;
-
-/// Moves a bookmark toward an index, past the entries that have no changes for its feed. Only the
-/// feed's own module can tell which those are.
-pub(crate) type SkipEmpty = fn(&Arc<Store>, &Bookmark, Index);
 
 /// The open change feeds of a store.
 #[derive(Default)]
@@ -137,7 +132,7 @@ impl Feeds {
     }
 
     /// Holds the WAL for each feed that has not lost its next entry already, and returns those.
-    pub(super) fn hold(&self, engine: &Engine) -> Vec<Arc<Bookmark>> {
+    pub(crate) fn hold(&self, engine: &Engine) -> Vec<Arc<Bookmark>> {
         let first = engine.log().first().0;
         let mut open = self.open();
         open.retain(|bookmark| {
@@ -151,7 +146,7 @@ impl Feeds {
     }
 
     /// Ends the hold of each feed as soon as it has read the entry `last`.
-    pub(super) fn release_at(&self, last: Index) {
+    pub(crate) fn release_at(&self, last: Index) {
         for bookmark in self.open() {
             lock(&bookmark.state).held_until = Some(last);
             bookmark.advance(Index(0));

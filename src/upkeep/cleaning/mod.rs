@@ -8,13 +8,12 @@
 //! | [`orphans`] | removes the rows that deleted keys have left in the index of deadlines |
 //! | [`abandoned`] | drops the temporary keyspaces of interrupted ingestions and copies |
 //!
-//! On request, [`erase`] also removes the bytes of deleted values from all files, as far as
+//! On request, an [erasure](crate::Db::erase_deleted) also removes the bytes of deleted values from all files, as far as
 //! the open change [`feeds`] allow.
 //!
 //! `keys::layout` describes the data rows and index rows of an expiring keyspace.
 
 pub(crate) mod abandoned;
-pub(crate) mod erase;
 pub(crate) mod feeds;
 pub(crate) mod orphans;
 pub(crate) mod purge;

@@ -103,7 +103,7 @@ fn visit(
 }
 
 /// Advances some laps. Returns whether that was worth continuing soon.
-pub(super) fn step(writer: &Writer) -> bool {
+pub(crate) fn step(writer: &Writer) -> bool {
     let mut counts = Counts::default();
     let waiting = writer.orphans().waiting();
     for _ in 0..waiting.min(STEP_ROWS) {

@@ -183,7 +183,7 @@ pub(crate) fn step(writer: &Writer, now_ms: u64) -> (Next, Result<()>) {
 
 /// Deletes all keys of a keyspace that have expired by `now_ms`, and waits until this node has
 /// applied that. It works on any node, because each step is a transaction.
-pub(super) fn delete_expired(
+pub(crate) fn delete_expired(
     writer: &Writer,
     keyspace: KeyspaceId,
     layout: &Layout,
@@ -275,7 +275,7 @@ fn plan(
 }
 
 /// Appends a transaction that has read `set` to the log, unless `batch` is empty.
-pub(super) fn append(
+pub(crate) fn append(
     writer: &Writer,
     snapshot: &Layered,
     sequence: u64,

@@ -178,7 +178,6 @@ pub fn read_together(reads: &[ReadRequest<'_>]) -> Vec<Result<Vec<u8>>> {
         .collect()
 }
 
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -17,11 +17,11 @@ use std::sync::Arc;
 
 use strandline_engine::{GroupId, Index};
 
+use self::owner::Owner;
 use crate::error::unless_damaged;
 use crate::format::{
     self, BACKUPS, BackupId, CHUNKS, Invalid, Json, LOG, Manifest, Segment, SegmentName, TIPS, Tip,
 };
-use self::owner::Owner;
 use crate::{Error, Result, Target};
 
 /// The [program](Source::program) of a store that has no state machine.

@@ -23,8 +23,8 @@ use strandline_replication::{SEED_TERM_GAP, saved_term_at};
 use crate::platform::clock::{Delay, Instant};
 use crate::platform::disk;
 use crate::platform::thread::{self, block_on};
-use crate::sync::until;
 use crate::secret::open_private;
+use crate::sync::until;
 use crate::{Application, GroupHandle, Node};
 
 pub use strandline_backup::{

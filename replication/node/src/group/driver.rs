@@ -52,7 +52,7 @@ use crate::platform::clock::{self, Instant};
 use crate::sync::lock;
 use crate::transport::link::{PIECE_LEN, ROUTINE_LEN_MAX};
 use crate::transport::{Frame, FrameKind, Peers, Stripe};
-use crate::{TICK, GroupOptions, StorageError, memory};
+use crate::{GroupOptions, StorageError, TICK, memory};
 
 /// The most ticks in one idle pass. It equals the shortest interval between heartbeats, in ticks.
 const IDLE_TICKS: u32 = 3;

@@ -46,7 +46,6 @@ use local::Local;
 use network::Network;
 use replicated::Replicated;
 
-
 /// A handle to a group. Clones refer to the same group and can be used from any thread.
 #[derive(Clone)]
 pub struct GroupHandle {
@@ -86,7 +85,7 @@ pub struct GroupStatus {
     pub cluster: Option<ClusterStatus>,
 }
 
-/// The status of a replicated group. It is at most one [`TICK`] old.
+/// The status of a replicated group. It is at most one [`TICK`](crate::TICK) old.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClusterStatus {

@@ -23,11 +23,11 @@ pub mod tls;
 
 use strandline_replication::group::NodeId;
 
+pub use crate::secret::{self, Secret};
 pub use calls::{Greeter, Greeting};
 pub use datagrams::DatagramStats;
 pub use link::{Frame, FrameKind};
 pub use peers::{Inbox, Peers, Security};
-pub use crate::secret::{self, Secret};
 pub use stage::{TlsStage, UnknownTlsStage};
 pub use stripe::Stripe;
 

@@ -22,10 +22,10 @@ use strandline_replication::cluster::NodeEntry;
 use strandline_replication::group::{ClusterId, NodeId, NodeList};
 
 use super::error::{Error, Result};
+use crate::secret::Secret;
 use crate::sync::lock;
 use crate::transport::NO_NODE;
 use crate::transport::noise::MESSAGE_LEN;
-use crate::secret::Secret;
 use crate::transport::{Security, Stripe, TlsStage};
 
 /// The newest version of the handshake, the frames and the group messages.

@@ -12,8 +12,8 @@ use strandline_disk::text::read_pem;
 
 use super::Error;
 use crate::platform::disk::private::{Version, version_of};
-use crate::sync::lock;
 use crate::secret::open_private;
+use crate::sync::lock;
 
 /// The version of each file. It differs after a file is edited or replaced,
 /// including through a symbolic link, which is how Kubernetes updates a mounted secret.

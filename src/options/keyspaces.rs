@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use strandline_engine::{KeyspaceOptions, KeyspaceRules};
 
-use crate::api::bulk::temporary::future_name;
 use crate::keys::layout::Layout;
+use crate::keys::temporary::future_name;
 use crate::{CachePriority, Compression, Error, Options, Result};
 
 /// The longest prefix of a filter, in bytes.

@@ -3,9 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use strandline_node::{self as node, GroupOptions};
+use strandline_node::{self as node, GroupOptions, Mode, Secret};
 
-use crate::api::replicated::{Mode, Secret};
 use crate::{Error, Options, Result};
 
 /// How long a node waits for its cluster by default. It leaves time to start the nodes by hand.
@@ -81,9 +80,9 @@ impl NodeOptions {
     }
 
     /// Authenticates and encrypts peer connections with mutual TLS. Needs the feature `tls`.
-    /// A running cluster turns it on in [stages](crate::api::replicated::TlsStage).
+    /// A running cluster turns it on in [stages](node::TlsStage).
     #[cfg(feature = "tls")]
-    pub fn tls(self, tls: crate::api::replicated::Tls) -> Self {
+    pub fn tls(self, tls: node::Tls) -> Self {
         self.with(|node| node.security.tls = Some(tls))
     }
 

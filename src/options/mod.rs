@@ -1,14 +1,18 @@
 //! The settings with which a store is opened.
 
+#[cfg(feature = "backup")]
+pub(crate) mod backups;
+mod keyspaces;
+#[cfg(feature = "replicated")]
+pub(crate) mod node;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_disk::runtime::Runtime;
 use strandline_engine::EngineOptions;
 
-use crate::state::keyspace_options::PerKeyspace;
-#[cfg(feature = "backup")]
-use crate::upkeep::backups::Plan;
+use self::keyspaces::PerKeyspace;
 use crate::{Durability, MemoryBudget};
 
 /// A builder for opening a store. No option is saved, so each can change at the next opening.
@@ -34,9 +38,9 @@ pub struct Options {
     /// The real one, unless a test opens the store.
     pub(crate) runtime: Runtime,
     #[cfg(feature = "backup")]
-    pub(crate) backups: Option<Plan>,
+    pub(crate) backups: Option<backups::Plan>,
     #[cfg(feature = "replicated")]
-    pub(crate) node: Option<crate::api::replicated::NodeOptions>,
+    pub(crate) node: Option<node::NodeOptions>,
     #[cfg(feature = "replicated")]
     pub(crate) stale_replica: Option<strandline_engine::GroupId>,
 }
@@ -224,7 +228,7 @@ impl Options {
         target: strandline_backup::Target,
         retention: strandline_backup::Retention,
     ) -> Self {
-        self.backups = Some(Plan { target, retention });
+        self.backups = Some(backups::Plan { target, retention });
         self
     }
 
@@ -235,7 +239,7 @@ impl Options {
     /// to about 1 MiB of earlier ones. They are removed when the node closes the store or writes
     /// after a restart, or once it has not written for two hours while others have.
     #[cfg(feature = "replicated")]
-    pub fn replicated(mut self, node: crate::api::replicated::NodeOptions) -> Self {
+    pub fn replicated(mut self, node: node::NodeOptions) -> Self {
         self.node = Some(node);
         self
     }

@@ -29,10 +29,10 @@ use strandline_engine::{
     Entry, EntryKind, Erasure, GroupId, Index, KeyspaceId, OpKind, TableHolder,
 };
 
-use super::feeds::SkipEmpty;
-use super::{abandoned, orphans, purge};
+use crate::api::changes::skip_empty_entries;
 use crate::commit::INTERNAL_KEYSPACE;
 use crate::store::Store;
+use crate::upkeep::cleaning::{abandoned, orphans, purge};
 use crate::writer::Writer;
 use crate::writer::backlog::sweep::expiring_keyspaces;
 use crate::{Error, Holder, Position, Result};
@@ -44,19 +44,18 @@ const PAUSE: Duration = Duration::from_millis(10);
 /// One call of `erase_deleted`.
 struct Call<'a> {
     store: &'a Arc<Store>,
-    skip_empty: SkipEmpty,
     writer: &'a Writer,
     engine: &'a engine::Engine,
     cancel: engine::CancelToken,
 }
 
-pub(crate) fn run(store: &Arc<Store>, skip_empty: SkipEmpty) -> Result<()> {
+pub(crate) fn run(store: &Arc<Store>) -> Result<()> {
     let writer = store.writer()?;
     writer.role().check_writable()?;
     writer.machine().check_outside_command()?;
 
     let engine = writer.engine();
-    let call = Call { store, skip_empty, writer: &writer, engine, cancel: engine.cancel_token() };
+    let call = Call { store, writer: &writer, engine, cancel: engine.cancel_token() };
     let _turn = call.take_turn()?;
     store.feeds().hold(call.engine);
     let erased = call.erase();
@@ -159,7 +158,7 @@ impl<'a> Call<'a> {
             abandoned::discard(self.writer)?;
             let remains = temporaries.iter().any(|(id, ..)| {
                 let name = self.engine.keyspace_name(*id).unwrap_or_default();
-                self.engine.has_keyspace(*id) && name.starts_with(abandoned::PREFIX)
+                self.engine.has_keyspace(*id) && name.starts_with(crate::keys::temporary::PREFIX)
             });
             Ok(remains.then_some(Error::NotErased(Holder::Ingestion)))
         })?;
@@ -220,7 +219,7 @@ impl<'a> Call<'a> {
         let waited = self.wait_for(|| {
             let feeds = self.store.feeds().hold(self.engine);
             for bookmark in &feeds {
-                (self.skip_empty)(self.store, bookmark, goal);
+                skip_empty_entries(self.store, bookmark, goal);
             }
             unneeded = feeds.iter().map(|bookmark| bookmark.read()).fold(goal, Index::min);
 
