@@ -44,7 +44,7 @@ def build_image():
     # Kubernetes needs an image whose process holds the namespaces of a pod.
     pause = 'FROM strandline\nENTRYPOINT ["sleep", "infinity"]\nCMD []'
     sh("podman build --pull=never -t pause -f - ../bin", pause)
-    names = "docker.io/library/strandline registry.example.com/strandline:0.1.0"
+    names = "docker.io/library/strandline registry.example.com/strandline:0.2.0"
     sh(f"podman tag strandline {names}; rm -f ../images.tar; podman save -m -o ../images.tar {names} pause")
     print("image: built from server/deploy/Dockerfile")
 
