@@ -16,21 +16,6 @@ pub struct ClusterId(pub u64);
 impl ClusterId {
     /// The id of the cluster in a parsed [`NodeList`](crate::group::NodeList).
     pub const DEFAULT: ClusterId = ClusterId(1);
-
-    /// Release 0.1 drew its ids below this.
-    const NEW_MIN: u64 = 1 << 53;
-
-    /// Returns the id of a new cluster. It is even and has 16 digits, so that a JSON number and a
-    /// TOML integer hold it exactly.
-    pub fn from_random(random: u64) -> ClusterId {
-        ClusterId(Self::NEW_MIN + 2 * (random >> 16))
-    }
-
-    /// Returns whether release 0.1 has founded the cluster. Its nodes may then still run that
-    /// release, or return to it.
-    pub fn is_of_first_release(self) -> bool {
-        self.0 < Self::NEW_MIN
-    }
 }
 
 /// Identifies a node within a cluster. Ids start at 1 and are never reused.

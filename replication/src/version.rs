@@ -14,8 +14,11 @@ impl ClusterVersion {
     /// The version that every program supports whose peer protocol can connect to this one.
     pub const BASELINE: Self = Self(4);
 
+    /// The version from which a store of the library begins an epoch of positions with each term.
+    pub const EPOCHS: Self = Self(5);
+
     /// The newest version that this program supports. `docs/format/README.md` says when to raise it.
-    pub const NEWEST: Self = Self(4);
+    pub const NEWEST: Self = Self(5);
 
     /// Checks that a program with this version may use data that has the `required` one.
     ///

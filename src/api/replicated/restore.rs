@@ -6,6 +6,7 @@ use std::path::Path;
 use strandline_backup::{REPLICATED, Restore};
 use strandline_engine::{Engine, EngineOptions, Epochs, GroupId, Index};
 use strandline_node::backup::{Layout, replaying};
+use strandline_replication::cluster::ClusterVersion;
 
 use crate::api::operating::backup::{
     Archive, Backup, Error, Point, Progress, Restored, Result, Target, disk_for_restore,
@@ -130,6 +131,8 @@ pub fn restore_with(
 
     let no_cluster = || Error::NoBackup(format!("{} describes no cluster", target.url()));
     let mut layout = layout.filter(|_| !stores.is_empty()).ok_or_else(no_cluster)?;
+    // The restored state has epochs, even if the backups are from an earlier cluster version.
+    layout.cluster_version = layout.cluster_version.max(ClusterVersion::EPOCHS);
     let mut missing = Vec::new();
     layout.databases.retain(|name, database| {
         let is_restored = stores.iter().any(|store| database.groups.contains_key(&store.group.0));

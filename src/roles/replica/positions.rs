@@ -4,13 +4,15 @@
 //! that entry. All replicas therefore have the same epochs, and a cluster that was put back from a
 //! copy has others from its first election on.
 //!
-//! The first epoch begins with a session that asks for it. No session does in a cluster that
-//! release 0.1 has founded, because nodes of that release keep no epochs, and all nodes must agree.
+//! The first epoch begins with a session that asks for it. Sessions do from cluster version 5 on,
+//! because all nodes must agree on the positions, and a node of version 4 keeps no epochs. Every
+//! start of a node opens a session before its first write, so a copy is never continued without one.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use strandline_engine::{Entry, EntryKind, Epochs, Index};
+use strandline_replication::cluster::ClusterVersion;
 
 use super::host::Host;
 use crate::commit::lock;
@@ -83,7 +85,7 @@ impl ReplicaPositions {
     /// Returns whether this node's sessions ask for epochs.
     pub(super) fn wants_epochs(&self) -> bool {
         let Some(host) = self.host.real() else { return true };
-        host.node().map().is_some_and(|map| !map.cluster.is_of_first_release())
+        host.node().map().is_some_and(|map| map.formats.active >= ClusterVersion::EPOCHS)
     }
 
     pub(super) fn current(&self) -> Positions {

@@ -239,12 +239,19 @@ fn the_consumers_of_a_replicated_store_resume_at_their_saved_positions() {
                 copy_dir(&dir.path().join(name).join(id.to_string()), &cluster.dir(id));
             }
 
-            for _ in 0..2 {
+            // The first opening migrates, the second raises the version, and the third uses it.
+            for opening in 1..=3 {
                 let nodes = Vec::from_iter((1..=size).map(|id| cluster.node(id)));
                 let stores = Vec::from_iter(nodes.iter().map(open_store));
                 for db in &stores {
                     check_feed(db, &dir, name);
                     check_data(db, rounds);
+                }
+                if opening == 2 {
+                    wait_for(|| stores[0].group().unwrap().raise_cluster_version().ok());
+                } else if opening == 3 {
+                    stores[0].put("after the upgrade", "").unwrap();
+                    assert!(stores[0].position().0 > 1 << 24, "{name} has begun no epoch");
                 }
                 for node in nodes {
                     node.close().unwrap();

@@ -472,9 +472,10 @@ fn may_found(notes: &Notes) -> bool {
     notes.contact().is_none() && notes.applicant.replaces.is_none() && !notes.applicant.has_data
 }
 
-/// Returns a random id. It is never 0, which means "no cluster" in the handshake of a call.
+/// Returns a random id of 53 bits, which a JSON number and a TOML integer hold exactly. It is never
+/// 0, which means "no cluster" in the handshake of a call.
 fn new_cluster_id() -> ClusterId {
-    ClusterId::from_random(Randomness::new().draw())
+    ClusterId((Randomness::new().draw() >> 11).max(1))
 }
 
 impl Greeter for Waiting {
