@@ -58,7 +58,15 @@ impl Db {
         page_cache: impl FnOnce(&Path) -> PageCache,
     ) -> Result<Db> {
         let (engine, journal) = local::recover(Arc::clone(&disk), path, options, page_cache)?;
-        Db::open_as(Local::new(journal), engine, disk, path, options)
+        let db = Db::open_as(Local::new(journal), engine, disk, path, options)?;
+
+        #[cfg(feature = "backup")]
+        if let Some(plan) = options.backups.clone() {
+            let store = db.store();
+            let backups = Backups::start(plan, &*store.writer()?, store.location())?;
+            store.monitor().keep_backups(backups);
+        }
+        Ok(db)
     }
 
     pub(crate) fn open_reader(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Db> {
@@ -107,15 +115,7 @@ impl Options {
 
         let disk = RealDisk::open(path.as_ref(), self.engine.sync_method)?;
         let disk = strandline_engine::with_reserve(Arc::new(disk), path.as_ref());
-        let db = Db::open_on(disk, path.as_ref(), &options, PageCache::of)?;
-
-        #[cfg(feature = "backup")]
-        if let Some(plan) = self.backups.clone() {
-            let store = db.store();
-            let backups = Backups::start(plan, &*store.writer()?, store.location())?;
-            store.monitor().keep_backups(backups);
-        }
-        Ok(db)
+        Db::open_on(disk, path.as_ref(), &options, PageCache::of)
     }
 
     /// Fails unless `path` has a store, or these options may create one there.
@@ -156,16 +156,6 @@ impl Options {
             return self.validate();
         };
         Err(Error::InvalidArgument(reason.into()))
-    }
-
-    /// Checks the options of a store whose disk and time are simulated.
-    pub(crate) fn validate_for_test(&self) -> Result<()> {
-        #[cfg(feature = "backup")]
-        if self.backups.is_some() {
-            let reason = "a simulated store runs no schedule; leave out `Options::backups`";
-            return Err(Error::InvalidArgument(reason.into()));
-        }
-        self.validate()
     }
 
     pub(crate) fn validate(&self) -> Result<()> {

@@ -1,8 +1,8 @@
 """Crash testing for code that uses a store.
 
 Within `crash_test`, `strandline.open` uses a simulated disk in memory, whatever the path. That holds for the thread
-of the test, and on Linux for the threads that it starts. Other processes, backup targets and the program's own files
-stay on the real disk.
+of the test, and on Linux for the threads that it starts. Scheduled backups go to that disk too. Other processes, other
+backup targets and the program's own files stay on the real disk.
 """
 
 from __future__ import annotations

@@ -153,6 +153,24 @@ pub(crate) fn resolve(path: &Path) -> PathBuf {
     resolved
 }
 
+/// Returns the directory on the simulated disk that stands for a target of scheduled backups. The
+/// real one would collect the backups of every run.
+#[cfg(feature = "backup")]
+pub(crate) fn dir_of_target(target: &strandline_backup::Target) -> PathBuf {
+    format!("/strandline-backups/{:08x}", crc32fast::hash(target.url().as_bytes())).into()
+}
+
+/// Returns the target that a store of this thread's crash test has used in place of `target`.
+#[cfg(feature = "backup")]
+pub(crate) fn scheduled_target(
+    target: &strandline_backup::Target,
+) -> Option<strandline_backup::Target> {
+    let substitute = current_disk()?;
+    let dir = dir_of_target(target);
+    let is_used = substitute.disk.files().iter().any(|file| file.path.starts_with(&dir));
+    is_used.then(|| target.moved_to(substitute.mount(), &dir))
+}
+
 /// Returns the id for a new WAL on a simulated disk. A random one would make the bytes on disk
 /// differ between runs.
 pub(crate) fn log_id(dir: &Path) -> u64 {

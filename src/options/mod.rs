@@ -221,7 +221,8 @@ impl Options {
     /// ```
     ///
     /// Opening fails with [`Error::InvalidArgument`] if the interval is less than a second, `keep`
-    /// is 0, or the store is read-only or under a crash test or a cluster test.
+    /// is 0, or the store is read-only. A [crash test or a cluster test](crate::testing) uses a
+    /// simulated target in place of `target`.
     #[cfg(feature = "backup")]
     pub fn backups(
         mut self,

@@ -297,8 +297,8 @@ impl Store {
     /// Returns the time by which keys expire.
     pub(crate) fn now_ms(&self) -> u64 {
         let writer = self.writer_unchecked();
-        let clock_ms = writer.machine().time_floor().lift(self.clock.observe(|| writer.wall_ms()));
-        let seen_ms = writer.seen_expired_ms();
+        let clock_ms = writer.clock().lift(self.clock.observe(|| writer.clock().wall_ms()));
+        let seen_ms = writer.clock().seen_expired_ms();
         if seen_ms > clock_ms
             && let Some(Jobs { purger, .. }) = &self.jobs
         {
@@ -325,8 +325,8 @@ impl Store {
         // The floor also shows a step that happened before this process, or on another leader. A
         // follower learns the group's time late, so a small difference means nothing.
         let writer = self.writer_unchecked();
-        let wall_ms = writer.wall_ms();
-        let lead = Duration::from_millis(writer.machine().time_floor().lift(wall_ms) - wall_ms);
+        let wall_ms = writer.clock().wall_ms();
+        let lead = Duration::from_millis(writer.clock().lift(wall_ms) - wall_ms);
         self.clock.set_back().max(if lead.as_secs() > 0 { lead } else { Duration::ZERO })
     }
 

@@ -32,6 +32,9 @@ const KEPT: &str = "-kept";
 /// sees an error only if that fails too.
 const REWRITE_DISTANCE: u64 = 3;
 
+/// This many further failures defeat one attempt to resume.
+const RESUMING_WRITES: u64 = 2;
+
 const SECTOR_LEN: usize = 512;
 
 /// The most sectors of one file in which a bit is flipped.
@@ -51,10 +54,10 @@ pub enum Fault {
     /// The process is killed at an I/O operation. Writes that were acknowledged at
     /// [`Durability::Memory`](crate::Durability::Memory) survive too.
     Kill,
-    /// A write, sync or other I/O operation fails, and so does a sync soon after it. The workload
-    /// continues. It runs twice, because failed writes may or may not reach the disk. The check is
-    /// called after a restart of the program, and after a power cut that loses all unsynced
-    /// changes.
+    /// A write, sync or other I/O operation fails, and so do up to three syncs soon after it. The
+    /// workload continues. It runs twice, because failed writes may or may not reach the disk. The
+    /// check is called after a restart of the program, and after a power cut that loses all
+    /// unsynced changes.
     IoError,
     /// Another program takes all free space at an I/O operation, which takes 100 ms by the
     /// [clock](TestDisk::now). The workload continues. The check has space again.
@@ -175,7 +178,7 @@ impl Test<'_> {
     /// Runs the workload, and checks all outcomes or `only` the one with that name. Returns whether
     /// the workload has reached the operation of the fault.
     fn run(&mut self, run: Run, only: Option<&str>) -> Result<bool, Failure> {
-        let disk = TestDisk::new(SimulatedDisk::new(run.operation));
+        let disk = TestDisk::of_case(SimulatedDisk::new(run.operation), None);
         run.plan(&disk.disk);
         self.scope.use_disk(disk.substitute());
         let ended = (self.workload)(&disk);
@@ -220,7 +223,7 @@ impl Test<'_> {
         outcome: &Outcome,
         left: &SimulatedDisk,
     ) -> Result<(), Failure> {
-        let disk = TestDisk { fault: Some(run.fault), ..TestDisk::new(left.fork(run.operation)) };
+        let disk = TestDisk::of_case(left.fork(run.operation), Some(run.fault));
         outcome.inflict(&disk.disk);
         self.scope.use_disk(disk.substitute());
         let ended = (self.check)(&disk);
@@ -277,7 +280,9 @@ impl Run {
             Fault::Kill => disk.fail_at(self.operation, simulated::Fault::Kill),
             Fault::IoError => {
                 disk.fail_at(self.operation, simulated::Fault::Eio);
-                disk.fail_writes_from(self.operation.saturating_add(REWRITE_DISTANCE), 1);
+                // A store that closes tries to resume, which saves the failed write after all.
+                let count = if self.keeps_failed_writes { 1 } else { 1 + RESUMING_WRITES };
+                disk.fail_writes_from(self.operation.saturating_add(REWRITE_DISTANCE), count);
                 let survival = if self.keeps_failed_writes { PER_MILLE } else { 0 };
                 disk.set_survival(Survival::of(survival));
             }

@@ -11,7 +11,9 @@
 //!
 //! The code under test needs no change. During the workload and the check, [`Db::open`] and
 //! [`Options::open`] use the simulated disk, whatever the path, and so do checkpoints and restores.
-//! Backup targets and the program's own files stay on the real disk. A replicated store is refused.
+//! The target of `Options::backups` is replaced by a directory on that disk, which a restore then
+//! reads. Other backup targets and the program's own files stay on the real disk. A replicated store
+//! is refused.
 //!
 //! This applies to the thread of the test. On Linux it also applies to the threads that the test
 //! starts, directly or not, so do not share a thread pool that it starts with other tests. All
@@ -22,6 +24,7 @@
 mod cases;
 #[cfg(feature = "simulation")]
 mod cluster;
+mod invariants;
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -34,12 +37,13 @@ use std::time::{Duration, SystemTime};
 use strandline_disk::runtime::Stepped;
 use strandline_disk::{Disk, SimulatedDisk};
 
+use self::invariants::{BLAME_WITHIN, Verdict, check_blame, check_expiry, check_sound};
 use crate::api::test_scope::{Substitute, log_id, resolve};
 use crate::commit::lock;
 use crate::roles::local::journal::PageCache;
 use crate::store::Store;
 use crate::types::error::panic_message;
-use crate::{Db, Error, Options, Result, StorageError};
+use crate::{Db, Error, Options, ProblemKind, Result, StorageError};
 
 #[doc(hidden)]
 pub use crate::api::test_scope::is_running;
@@ -52,6 +56,11 @@ pub use cluster::{Client, ClusterTest, Process, Report, cluster_test};
 #[doc(hidden)]
 pub use cluster::{Setup, Speculation};
 
+/// The time in which a store must have recovered from any fault that has ended. It may pause for a
+/// minute before it resumes, and its other jobs follow.
+#[doc(hidden)]
+pub const RECOVERS_WITHIN: Duration = Duration::from_secs(150);
+
 /// The simulated disk of one call of the workload or the check of a [`crash_test`].
 ///
 /// Its stores start no threads. They flush and compact during writes. The jobs behind an async call
@@ -62,6 +71,9 @@ pub struct TestDisk {
     disk: Arc<SimulatedDisk>,
     jobs: Arc<Stepped>,
     fault: Option<Fault>,
+    /// Whether scheduled backups go to this disk, in place of their target.
+    #[cfg_attr(not(feature = "backup"), expect(dead_code))]
+    moves_targets: bool,
     opened: Arc<Mutex<Opened>>,
 }
 
@@ -91,7 +103,11 @@ impl TestDisk {
     #[doc(hidden)]
     pub fn with_schedule(disk: Arc<SimulatedDisk>, seed: u64) -> Self {
         let jobs = Stepped::new(Arc::clone(&disk), seed);
-        Self { disk, jobs, fault: None, opened: Arc::default() }
+        Self { disk, jobs, fault: None, moves_targets: false, opened: Arc::default() }
+    }
+
+    fn of_case(disk: Arc<SimulatedDisk>, fault: Option<Fault>) -> Self {
+        Self { fault, moves_targets: true, ..Self::new(disk) }
     }
 
     /// Opens the store at `path` on this disk with the default options, from any thread.
@@ -110,7 +126,7 @@ impl TestDisk {
     ///
     /// The same as [`Options::open`].
     pub fn open_with(&self, path: impl AsRef<Path>, options: &Options) -> Result<Db> {
-        options.validate_for_test()?;
+        options.validate()?;
         #[cfg(feature = "replicated")]
         if options.node.is_some() {
             return Err(crate::api::test_scope::replication_refused());
@@ -124,6 +140,12 @@ impl TestDisk {
         options.runtime = self.jobs.runtime();
         if options.is_read_only {
             return Db::open_reader(self.mount(), path, &options);
+        }
+
+        #[cfg(feature = "backup")]
+        if let Some(plan) = options.backups.as_mut().filter(|_| self.moves_targets) {
+            let dir = crate::api::test_scope::dir_of_target(&plan.target);
+            plan.target = plan.target.moved_to(self.mount(), &dir);
         }
 
         options.engine.background = false;
@@ -148,7 +170,7 @@ impl TestDisk {
 
     /// Lets time pass without waiting, and runs the background jobs of the open stores meanwhile.
     /// They delete the expired keys, sync once the [`sync_interval`](Options::sync_interval) has
-    /// passed since a write, and resume after an error of the disk.
+    /// passed since a write, resume after an error of the disk, and take the scheduled backups.
     ///
     /// # Errors
     ///
@@ -156,18 +178,30 @@ impl TestDisk {
     ///
     /// # Panics
     ///
-    /// If the clock overflows.
+    /// If the clock overflows, or if those jobs do not do their work although the disk lets them.
     pub fn advance_clock(&self, by: Duration) -> Result<()> {
         let faults = self.disk.counters().faults;
+        let note = |db: Db| (failure_of(&db).is_err(), db.store().applied(), db);
+        let stores: Vec<_> = self.writers().into_iter().map(note).collect();
         self.jobs.pass(by);
         self.jobs.run_all();
 
-        // The jobs report to nobody, but the caller may rely on their work.
-        for db in self.writers() {
-            let engine = db.store().engine()?;
-            engine.log().failure().map_or(Ok(()), Err)?;
-            engine.check_running()?;
+        let is_hit = || self.disk.counters().faults > faults || self.disk.is_down();
+        for (had_failed, applied, db) in &stores {
+            if *had_failed && by >= BLAME_WITHIN && failure_of(db).is_err() {
+                assert_kept(check_blame(db, |problem| problem.kind == ProblemKind::StorageFailed));
+            }
+
+            // A volume that has a size may be full. The check itself can meet a fault.
+            let is_sound = self.disk.volume("/".as_ref()).is_none() && db.corruption().is_empty();
+            if by >= RECOVERS_WITHIN && is_sound && !is_hit() {
+                let verdict = check_recovery(db, *applied);
+                assert_kept(verdict.or_else(|reason| is_hit().then_some(()).ok_or(reason)));
+            }
         }
+
+        // The jobs report to nobody, but the caller may rely on their work.
+        stores.iter().try_for_each(|(.., db)| failure_of(db))?;
         if self.disk.counters().faults > faults {
             let cause = std::io::Error::other("a fault has hit the background work of a store");
             return Err(Error::Storage(StorageError::new(cause)));
@@ -214,9 +248,31 @@ impl TestDisk {
     }
 }
 
-/// Returns the engine of a store, so that the crash fuzzer can back it up. With the feature
-/// `backup` instead, every program that shares the fuzzer's build would have to compile backups
-/// first.
+/// Returns the error that has stopped the writes of a store.
+fn failure_of(db: &Db) -> Result<()> {
+    let engine = db.store().engine()?;
+    engine.log().failure().map_or(Ok(()), Err)?;
+    Ok(engine.check_running()?)
+}
+
+/// Checks a store that has had the time to recover, and had `applied` its log this far before.
+#[cfg_attr(not(feature = "backup"), expect(unused_variables))]
+fn check_recovery(db: &Db, applied: strandline_engine::Index) -> Verdict {
+    failure_of(db).map_err(|error| format!("it does not resume: {error}"))?;
+    // The last few milliseconds may have passed in the jobs' own I/O.
+    check_expiry(db, db.store().now_ms().saturating_sub(1000))?;
+    #[cfg(feature = "backup")]
+    invariants::check_archive(db, applied)?;
+    check_sound(db, &[])
+}
+
+fn assert_kept(verdict: Verdict) {
+    if let Err(reason) = verdict {
+        panic!("the store breaks a promise: {reason}");
+    }
+}
+
+/// Returns the engine of a store, so that the crash fuzzer can back it up.
 #[doc(hidden)]
 pub fn engine(db: &Db) -> Result<strandline_engine::Engine> {
     Ok(db.store().engine()?.into_owned())

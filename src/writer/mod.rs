@@ -49,6 +49,7 @@
 //! queue in `key_locks`.
 
 pub(crate) mod backlog;
+mod clock;
 pub(crate) mod key_lock;
 mod periodic_sync;
 pub(crate) mod queue;
@@ -66,6 +67,7 @@ use strandline_engine::{Index, KeyspaceCommand, KeyspaceId, Read, SeenExpired, V
 use self::backlog::laps::{self, Orphans};
 use self::backlog::sweep::Sweep;
 use self::backlog::temporaries::Temporaries;
+use self::clock::Clock;
 use self::key_lock::{KeyLock, Reach};
 use self::periodic_sync::PeriodicSync;
 use self::role::{Appended, Role};
@@ -135,6 +137,7 @@ pub(crate) struct Writer {
     runtime: Runtime,
     /// Only a local store has unsynced writes.
     periodic_sync: Option<PeriodicSync>,
+    clock: Clock,
     role: Arc<dyn Role>,
     engine: engine::Engine,
     /// The epochs of a store without replication, which do not change while it is open.
@@ -151,7 +154,6 @@ pub(crate) struct Writer {
     space: Arc<IngestionSpace>,
     listeners: Listeners,
     sweep: Mutex<Sweep>,
-    seen_expired: Option<SeenExpired>,
 }
 
 impl Writer {
@@ -177,6 +179,7 @@ impl Writer {
             runtime: options.runtime.clone(),
             periodic_sync: role.is_local().then(start_sync).transpose()?,
             epochs: Arc::default(),
+            clock: Clock::new(options.runtime.clone(), Arc::clone(&role), Arc::clone(&machine)),
             role,
             space: Arc::new(IngestionSpace::new(engine.clone())),
             engine,
@@ -189,7 +192,6 @@ impl Writer {
             temporaries: Temporaries::default(),
             listeners,
             sweep: Mutex::default(),
-            seen_expired: None,
         })
     }
 
@@ -232,10 +234,8 @@ impl Writer {
         options: &Options,
     ) -> Result<Self> {
         self.epochs = self.role.open(&self, &**disk, dir)?.into();
-        let own = (!self.role.is_replicated()).then_some(options.engine.group);
-        let group = self.role.group().or(own);
-        self.seen_expired = group.map(|group| SeenExpired::new(Arc::clone(disk), &group.dir(dir)));
-        self.load_seen_expired();
+        let group = self.role.group().unwrap_or(options.engine.group);
+        self.clock.remember_in(SeenExpired::new(Arc::clone(disk), &group.dir(dir)));
         Ok(self)
     }
 
@@ -287,59 +287,14 @@ impl Writer {
         &self.machine
     }
 
-    /// Returns the time by which keys expire, in milliseconds since the Unix epoch.
-    pub(crate) fn now_ms(&self) -> u64 {
-        self.clock_ms().max(self.seen_expired_ms())
-    }
-
-    /// Like [`now_ms`](Self::now_ms), without regard to the keys that were seen as expired.
-    pub(crate) fn clock_ms(&self) -> u64 {
-        self.machine.time_floor().lift(self.wall_ms())
-    }
-
-    /// Returns the latest deadline that a read has found passed, or 0.
-    pub(crate) fn seen_expired_ms(&self) -> u64 {
-        self.seen_expired.as_ref().map_or(0, SeenExpired::mark_ms)
-    }
-
-    pub(crate) fn load_seen_expired(&self) {
-        if let Some(seen) = &self.seen_expired {
-            seen.load();
-        }
-    }
-
-    /// Notes that a read has found a key with this deadline expired.
-    pub(crate) fn note_expired(&self, deadline: Deadline) {
-        if let Some(seen) = &self.seen_expired
-            && deadline.0 > seen.mark_ms()
-            && self.role.is_only_writer()
-        {
-            // A snapshot may have its time from before a correction of the clock.
-            seen.raise(deadline.0, || deadline.has_passed(self.clock_ms()));
-        }
-    }
-
-    /// Forgets that keys up to `deleted_ms` were seen as expired, because they are deleted.
-    pub(crate) fn forget_expired(&self, deleted_ms: u64) -> Result<()> {
-        Ok(self.seen_expired.as_ref().map_or(Ok(()), |seen| seen.clear(deleted_ms))?)
-    }
-
-    fn close_seen_expired(&self) {
-        if let Some(seen) = &self.seen_expired {
-            seen.close();
-        }
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.clock
     }
 
     /// Implements [`Db::reset_time`](crate::Db::reset_time).
     pub(crate) fn reset_time(&self) -> Result<()> {
         self.machine.check_outside_command()?;
         self.role.reset_time(self)
-    }
-
-    /// Returns the wall clock, or on a replica the group's time, in milliseconds since the Unix
-    /// epoch.
-    pub(crate) fn wall_ms(&self) -> u64 {
-        self.role.wall_ms(&self.runtime)
     }
 
     /// Locks the search for expired keys.
@@ -350,7 +305,7 @@ impl Writer {
     /// Returns whether a key that the transaction saw has expired since.
     pub(crate) fn has_expired(&self, write: &Write) -> bool {
         let deadline = write.reads.as_ref().map_or(Deadline::NEVER, |reads| reads.deadline);
-        deadline != Deadline::NEVER && deadline.has_passed(self.now_ms())
+        deadline != Deadline::NEVER && deadline.has_passed(self.clock.now_ms())
     }
 
     fn shared(&self) -> RwLockReadGuard<'_, ()> {
@@ -652,7 +607,7 @@ impl Writer {
     }
 
     pub(crate) fn close(&self) -> Result<()> {
-        self.close_seen_expired();
+        self.clock.close();
         let closed = self.role.close(&self.engine);
         self.listeners.notify_closed();
         closed
@@ -683,7 +638,7 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        self.close_seen_expired();
+        self.clock.close();
         self.role.release(&self.engine);
     }
 }

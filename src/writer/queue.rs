@@ -33,6 +33,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_channel::oneshot;
+use strandline_disk::canary;
 use strandline_disk::pool::{JobClass, Next};
 use strandline_disk::runtime::{Job, SPIN_MAX};
 use strandline_engine::Pause;
@@ -310,6 +311,10 @@ impl Queue {
             return if has_write { Next::Now } else { Next::WhenWoken };
         };
 
+        if canary!("library/queue-reorders-writes") {
+            pass.reverse();
+        }
+
         // Append everything before waiting, so that it shares one fsync.
         let role = self.writer.role();
         let overdue = role.overdue();
@@ -394,6 +399,8 @@ impl Queue {
     fn resolve(&self, queued: Queued, appended: Result<Appended>) {
         let Queued { reply, write, memory, pause, .. } = queued;
         let outcome = appended.and_then(|appended| self.writer.finish(appended));
+        let is_hidden = outcome.is_err() && canary!("library/queue-hides-errors");
+        let outcome = if is_hidden { Ok(Position::START) } else { outcome };
         let size = write.size();
         let is_empty = write.is_empty();
         drop((write, memory));

@@ -312,7 +312,7 @@ pub(crate) trait Role: Any + Send + Sync {
         row: Lapsed<'_>,
         _now_ms: u64,
     ) -> Result<Option<(Deadline, Value)>> {
-        writer.note_expired(row.deadline);
+        writer.clock().note_expired(row.deadline);
         Ok(None)
     }
 

@@ -6,9 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use strandline::backup::{self, Point, Retention, Target};
 use strandline::replicated::{self, Node};
-use strandline::testing::TestDisk;
 use strandline::{Db, Error, Options, ProblemKind};
-use strandline_disk::SimulatedDisk;
 
 use crate::cluster::{Cluster, store};
 use crate::monitoring::find;
@@ -156,7 +154,6 @@ fn a_schedule_that_cannot_work_is_refused_before_anything_is_created() {
         options(&backups, Retention::only_newest(3)).open(&data),
         options(&backups, Retention { keep: 0, ..WEEK }).open(&data),
         options(&backups, WEEK).read_only(true).open(&data),
-        TestDisk::new(SimulatedDisk::new(1)).open_with("/db", &options(&backups, WEEK)),
     ] {
         assert!(matches!(opened, Err(Error::InvalidArgument(_))), "{opened:?}");
     }

@@ -5,7 +5,7 @@
 //! job. A replica resumes on its own ticks instead, or its node reopens it.
 
 use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use strandline_disk::pool::{JobClass, Next};
 use strandline_disk::runtime::{self, Job, Runtime};
@@ -13,6 +13,9 @@ use strandline_disk::runtime::{self, Job, Runtime};
 use super::Engine;
 use super::backoff::Backoff;
 use crate::Result;
+
+/// An engine without jobs reports only the failures that its writers meet, so it is asked this often.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The owner of an engine, which has its own state to bring up to date when that resumes.
 pub trait Resumable: Send + Sync + 'static {
@@ -44,10 +47,17 @@ impl<S: Resumable> Resumer<S> {
         let weak = Arc::downgrade(store);
         let mut backoff = Backoff::default();
         let slice = move || {
-            let step = |store: Arc<S>| Self::step(&store, &mut backoff, runtime::now);
-            weak.upgrade().map_or(Next::WhenWoken, step)
+            let Some(store) = weak.upgrade() else { return Next::WhenWoken };
+            match Self::step(&store, &mut backoff, runtime::now) {
+                Next::WhenWoken if !store.engine().has_jobs() => Next::After(POLL_INTERVAL),
+                next => next,
+            }
         };
         let job = Arc::new(Runtime::current().upkeep(JobClass::Commit, slice)?);
+
+        if !store.engine().has_jobs() {
+            job.wake();
+        }
 
         let weak = Arc::downgrade(&job);
         store.engine().on_failure(move || {

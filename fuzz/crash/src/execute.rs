@@ -15,6 +15,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use strandline::testing::RECOVERS_WITHIN;
 use strandline::{
     AsKey, AsValue, Batch, Change, Db, Durability, Error, Holder, KeyType, Position, Readable,
     Snapshot, Transaction, ValueType,
@@ -44,6 +45,8 @@ const BURST_LEN: usize = 4;
 const BURST_VALUE_LEN: usize = 7 << 10;
 /// An async call yields once for each job that it waits for, and a few times at most.
 const POLLS_MAX: usize = 100;
+/// After this time, the health of a store that takes no writes must say so.
+const OUTAGE_TIME: Duration = Duration::from_secs(10);
 const EVERYTHING: Range = (Bound::Unbounded, Bound::Unbounded);
 
 /// Runs a program on the calling thread, and adds what it did to `tally`.
@@ -177,6 +180,9 @@ impl Runner<'_> {
         if let Some(db) = self.db.clone() {
             let outcome = self.write_marker(&db);
             self.tolerate(outcome)?;
+            if !self.machine.is_corrupt() && !self.setup.ignores_fsync {
+                self.pause(&db, RECOVERS_WITHIN)?;
+            }
         }
         for number in 0..self.checkpoints.len() {
             self.check_checkpoint(number)?;
@@ -252,6 +258,11 @@ impl Runner<'_> {
                 self.recover(&[])?;
             }
             Step::Idle => self.idle(&db)?,
+            Step::Pause { duration, is_target_failing } => {
+                self.machine.set_target_failing(*is_target_failing);
+                self.pause(&db, *duration)?;
+            }
+            Step::Outage => self.outage(db)?,
             Step::Crash { crash, survival, in_recovery } => {
                 // Crash before dropping the store, which would otherwise close cleanly.
                 self.had_power_cut |= self.machine.crash(*crash, *survival, self.tally);
@@ -636,7 +647,45 @@ impl Runner<'_> {
             *version = version.aged();
         }
 
-        self.record_commits(db, None, self.machine.run_jobs(Duration::ZERO))
+        self.pause(db, Duration::ZERO)
+    }
+
+    /// Lets the background jobs run. Their commits change nothing that can be read.
+    fn pause(&mut self, db: &Db, duration: Duration) -> Result {
+        self.record_commits(db, None, self.machine.run_jobs(duration))
+    }
+
+    /// Fails a write, keeps the disk broken for a while, and expects the store to resume by itself.
+    fn outage(&mut self, db: Db) -> Result {
+        if self.machine.is_corrupt() || self.setup.ignores_fsync {
+            return Ok(());
+        }
+
+        // An earlier fault may have left a failed write or a report of corruption.
+        self.machine.heal();
+        self.close(db)?;
+        self.recover(&[])?;
+        let db = self.db.clone().expect("a store without corruption opens");
+
+        self.machine.fail_syncs(0, u64::MAX);
+        let value = Filler { len: 8, seed: self.model.current().position };
+        let write = Write { keyspace: DEFAULT, edit: Edit::Put(b"outage".into(), value) };
+        let mut batch = db.batch();
+        batch.put(&db, "outage", value.bytes())?;
+        batch.set_durability(Durability::Disk);
+        let outcome = complete(batch.commit_async());
+        ensure(outcome.is_err(), || "a write succeeds although the disk fails".into())?;
+        let outcome = self.machine.run_jobs(OUTAGE_TIME);
+        ensure(outcome.is_err(), || "the store resumes although the disk fails".into())?;
+
+        // The failed write takes effect before those of the jobs.
+        self.machine.heal();
+        let resumed = self.machine.run_jobs(RECOVERS_WITHIN);
+        ensure(resumed.is_ok(), || format!("the store does not resume: {resumed:?}"))?;
+        self.model.acknowledge(self.model.state().after(&[write]));
+        self.model.sync();
+        self.record_commits(&db, None, Ok(()))?;
+        self.read_everything(&db)
     }
 
     /// Compacts a range. For a whole expiring keyspace, the store may first make a commit that
@@ -663,6 +712,12 @@ impl Runner<'_> {
         });
         let keyspaces = self.keyspaces(db, &writes)?;
 
+        // With backups, the data is staged in a keyspace, which must not be the store's first.
+        let is_staged = self.setup.has_backups();
+        if is_staged {
+            self.keyspace(db, TWINS[0])?;
+        }
+
         let mut ingestion = db.ingest();
         let filled = keyspaces.iter().zip(&writes).try_for_each(|(keyspace, write)| {
             with!(keyspace, |keyspace| match &write.edit {
@@ -675,14 +730,22 @@ impl Runner<'_> {
             })
         });
 
-        // Adding data to an ingestion can make commits, which discard what a failed keyspace copy
-        // has left behind.
-        self.record_commits(db, None, filled)?;
-        if is_cancelled {
-            return Ok(());
+        // An ingestion makes commits of its own: it stages its data and discards that again, and
+        // discards what a failed keyspace copy has left behind.
+        if is_cancelled || filled.is_err() {
+            drop(ingestion);
+            self.record_commits(db, None, filled)?;
+            // Discarding reports no error, but may have stopped the store.
+            return if is_staged { self.pause(db, Duration::ZERO) } else { Ok(()) };
         }
+        self.record_commits(db, None, Ok(()))?;
+
+        let next = self.model.state().after(&writes);
         let outcome = ingestion.commit().map(drop);
-        self.record_write(db, self.model.state().after(&writes), Durability::Disk, outcome)
+        if is_staged {
+            return self.record_commits(db, Some(next), outcome);
+        }
+        self.record_write(db, next, Durability::Disk, outcome)
     }
 
     fn copy(&mut self, db: &Db) -> Result {

@@ -5,6 +5,7 @@
 //! programs would get far enough to recycle a segment or to compact several levels.
 
 use std::ops::Bound;
+use std::time::Duration;
 
 use strandline::Durability;
 use strandline_disk::simulated::{Fault, Random, Survival};
@@ -31,6 +32,9 @@ const CHANCES: [u32; 5] = [0, 100, 500, 900, 1000];
 /// The limits on compaction in bytes per second, where 0 is none. A manual compaction advances the
 /// clock, so at a much lower rate it would let keys expire.
 const COMPACTION_RATES: [u64; 8] = [0, 0, 0, 0, 0, 0, 32 << 10, 1 << 20];
+
+/// The lengths of the pauses. The store syncs and expires keys after 1 s, and archives after 5 s.
+const PAUSES_MS: [u64; 4] = [0, 1100, 1100, 6000];
 
 /// The faults that end the process, and those that only fail an operation.
 const CRASHES: &[Fault] = Fault::ALL.split_at(2).0;
@@ -75,7 +79,7 @@ impl Program {
             has_full_disk: choices.once_in(4),
             has_corruption: choices.once_in(3),
             // The reserve of a volume of a few MiB is too small for segments of the default size.
-            may_fill_volume: choices.once_in(16) && setup.has_tiny_files,
+            may_fill_volume: choices.once_in(16) && setup.has_tiny_files && !setup.has_backups(),
             values: 0,
             seed_base: if setup.erases() { SEED_BASE } else { 0 },
             choices,
@@ -91,8 +95,28 @@ impl Program {
                 steps.push(Step::Erase { planted: generator.values });
             }
         }
+        if setup.pauses() {
+            steps = with_pauses(steps, &setup, generator.has_io_errors);
+        }
         Program { setup, first_fault: None, steps, aim: Aim::Off }
     }
+}
+
+/// Adds the moments at which the background jobs run, and perhaps one outage of the disk.
+fn with_pauses(steps: Vec<Step>, setup: &Setup, has_io_errors: bool) -> Vec<Step> {
+    let mut random = Random::new(setup.disk_seed);
+    let outage_at = has_io_errors.then(|| random.index(steps.len() + 1));
+    let mut all = Vec::new();
+    for (position, step) in steps.into_iter().enumerate() {
+        all.extend((outage_at == Some(position)).then_some(Step::Outage));
+        all.push(step);
+        if random.chance(125) {
+            let duration = Duration::from_millis(PAUSES_MS[random.index(PAUSES_MS.len())]);
+            let is_target_failing = setup.has_backups() && random.chance(300);
+            all.push(Step::Pause { duration, is_target_failing });
+        }
+    }
+    all
 }
 
 struct Generator<'a> {

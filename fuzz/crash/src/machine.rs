@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use strandline::backup::{Retention, Target};
 use strandline::testing::TestDisk;
 use strandline::{CachePriority, Compression, Db, Error, Options};
 use strandline_disk::simulated::{Fault, PER_MILLE, Survival};
@@ -19,11 +20,15 @@ use crate::program::{Corruption, CorruptionKind, DEFAULT, EXPIRING, IDLE_TIME, P
 /// The store's directory.
 pub(crate) const STORE: &str = "/store";
 
+const BACKUP_INTERVAL: Duration = Duration::from_secs(30);
+
 pub(crate) struct Machine {
     disk: Arc<SimulatedDisk>,
     /// The runtime of the latest opening.
     process: TestDisk,
     schedule_seed: u64,
+    /// The disk of the scheduled backups, which no crash of this machine affects.
+    target: Option<Arc<SimulatedDisk>>,
     options: Options,
     is_full: bool,
     /// Whether the disk was full at some time since the store was opened.
@@ -45,6 +50,7 @@ impl Machine {
         Machine {
             process: TestDisk::new(Arc::clone(&disk)),
             schedule_seed: setup.disk_seed << 16,
+            target: setup.has_backups().then(|| SimulatedDisk::new(setup.disk_seed)),
             disk,
             options: options(setup),
             is_full: false,
@@ -68,7 +74,14 @@ impl Machine {
         self.was_full = self.is_full;
         self.schedule_seed += 1;
         self.process = TestDisk::with_schedule(Arc::clone(&self.disk), self.schedule_seed);
-        self.process.open_with(path, &self.options)
+
+        let mut options = self.options.clone();
+        if let Some(target) = self.target.as_ref().filter(|_| path == STORE) {
+            let retention = Retention { every: BACKUP_INTERVAL, keep: 2 };
+            options =
+                options.backups(Target::on_disk(target.mount(), "/backups".as_ref()), retention);
+        }
+        self.process.open_with(path, &options)
     }
 
     /// Opens the store once more, beside its writer.
@@ -137,13 +150,21 @@ impl Machine {
     pub(crate) fn heal(&mut self) {
         self.disk.clear_faults();
         self.set_full(false);
+        self.set_target_failing(false);
+    }
+
+    pub(crate) fn set_target_failing(&self, is_failing: bool) {
+        if let Some(target) = &self.target {
+            target.fail_writes_from(0, if is_failing { u64::MAX } else { 0 });
+        }
     }
 
     pub(crate) fn idle(&self) {
         self.disk.advance_clock(IDLE_TIME);
     }
 
-    /// Lets the background jobs of the store run for this long.
+    /// Lets the background jobs of the store run for this long. That checks its health after 10 s of
+    /// failure, and that it has caught up after `RECOVERS_WITHIN`.
     pub(crate) fn run_jobs(&self, duration: Duration) -> strandline::Result<()> {
         self.process.advance_clock(duration)
     }

@@ -78,6 +78,17 @@ impl Setup {
         (self.disk_seed % 3) as usize
     }
 
+    /// Returns whether the store's background jobs also run between the steps. A slow compaction
+    /// takes so much time itself that keys could then expire.
+    pub(crate) fn pauses(&self) -> bool {
+        self.disk_seed % 7 < 2 && !(1..1 << 20).contains(&self.compaction_rate)
+    }
+
+    /// Returns whether the store keeps scheduled backups.
+    pub(crate) fn has_backups(&self) -> bool {
+        self.pauses() && self.disk_seed.is_multiple_of(7) && !self.erases()
+    }
+
     /// Returns whether the program plants recognisable values, and erases them.
     pub(crate) fn erases(&self) -> bool {
         self.disk_seed % 5 == 2
@@ -149,6 +160,13 @@ pub(crate) enum Step {
     Reopen,
     /// Lets an hour pass on the disk's clock, and deletes the keys that have expired.
     Idle,
+    /// Lets the background jobs run for this long, while the backup target works or fails.
+    Pause {
+        duration: Duration,
+        is_target_failing: bool,
+    },
+    /// Makes all writes of the disk fail for a while. The store must report that, and resume.
+    Outage,
     /// Crashes now. Each fault interrupts one attempt to recover.
     Crash {
         crash: Fault,
@@ -263,7 +281,7 @@ impl Program {
     /// many I/O operations. A test can thus try each fault at each operation.
     #[must_use]
     pub fn with_only_fault(mut self, after: u64, fault: Fault) -> Self {
-        use Step::{Burst, Corrupt, Crash, FailSyncs, FillVolume, Plan};
+        use Step::{Burst, Corrupt, Crash, FailSyncs, FillVolume, Outage, Plan};
         self.steps.retain(|step| {
             !matches!(
                 step,
@@ -272,6 +290,7 @@ impl Program {
                     | Crash { .. }
                     | FailSyncs { .. }
                     | FillVolume { .. }
+                    | Outage
                     | Plan(_)
             )
         });
@@ -312,6 +331,7 @@ impl Display for Setup {
             (self.has_tiny_files, "tiny files"),
             (!self.has_cache, "no block cache"),
             (self.commits_async, "async commits"),
+            (self.has_backups(), "scheduled backups"),
             (self.has_types, "typed keyspaces"),
             (self.prefix_len() == 1, "keyspace options with prefixes of 1 byte"),
             (self.prefix_len() == 2, "keyspace options with prefixes of 2 bytes"),
@@ -375,6 +395,12 @@ impl Display for Step {
             Step::Erase { .. } => write!(out, "erase the deleted values, and search for them"),
             Step::Reopen => write!(out, "close and reopen the store"),
             Step::Idle => write!(out, "wait for an hour and delete the expired keys"),
+            Step::Pause { duration, is_target_failing } => {
+                let target =
+                    if *is_target_failing { ", while the backup target fails" } else { "" };
+                write!(out, "let the background jobs run for {duration:?}{target}")
+            }
+            Step::Outage => write!(out, "fail all writes for 10 s, and let the store resume"),
             Step::Crash { crash, survival, in_recovery } => {
                 match crash {
                     Fault::PowerCut => {

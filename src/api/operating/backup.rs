@@ -79,6 +79,10 @@ impl Db {
             crate::Error::Closed => Error::Store(strandline_engine::Error::Closed),
             error => Error::InvalidInput(error.to_string()),
         })?;
+        #[cfg(feature = "replicated")]
+        if let Some(Err(error)) = self.store().replica().map(|replica| replica.real_host()) {
+            return Err(Error::InvalidInput(error.to_string()));
+        }
         open_archiver(&writer, self.store().location(), target)
     }
 }
@@ -104,7 +108,8 @@ pub fn restore_with(
     progress: &Progress,
 ) -> Result<Restored> {
     // A target has one archive for each replication group, and a local store is a single group.
-    let archive = target.only_store()?.remove(0);
+    let moved = test_scope::scheduled_target(target);
+    let archive = moved.as_ref().unwrap_or(target).only_store()?.remove(0);
     strandline_engine::check_path(dir)?;
     let mut options = EngineOptions::default();
     let (disk, dir) = match test_scope::disk_for(dir) {

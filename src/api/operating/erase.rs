@@ -394,18 +394,14 @@ impl<'a> Call<'a> {
     }
 
     fn group(&self) -> GroupId {
-        #[cfg(feature = "replicated")]
-        if let Some(host) = self.store.replica().and_then(|replica| replica.host().real()) {
-            return host.group().id();
-        }
-        GroupId::FIRST
+        self.writer.role().group().unwrap_or(GroupId::FIRST)
     }
 
     /// A witness has only a log, and cannot read or propose.
     fn is_witness(&self) -> bool {
         #[cfg(feature = "replicated")]
-        if let Some(host) = self.store.replica().and_then(|replica| replica.host().real()) {
-            return host.group().is_witness();
+        if let Some(replica) = self.store.replica() {
+            return replica.host().is_witness();
         }
         false
     }

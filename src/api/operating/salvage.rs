@@ -98,7 +98,7 @@ pub fn salvage_with(
     options.engine = options.engine.for_salvage();
     let source = options.open(from)?;
     let view = source.store().view()?;
-    let expired_ms = source.store().writer()?.seen_expired_ms();
+    let expired_ms = source.store().writer()?.clock().seen_expired_ms();
 
     let Destination { disk, dir, wal } = Destination::open(source.store(), to)?;
     let background = !source.store().runtime().is_simulated();

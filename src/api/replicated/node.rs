@@ -205,7 +205,15 @@ impl Node {
     fn keep_backups(&self, node: &node::Node, options: &Options) -> Result<()> {
         let mut backups = lock(&self.0.backups);
         if let Some(plan) = &options.backups {
-            backups.get_or_insert_with(|| NodeBackups::new(node, plan.clone())).check(plan)?;
+            let start = || {
+                let all = NodeBackups::new(plan.clone());
+                let own = Arc::clone(&all);
+                node::backup::listen(node, move |from, group, url, status| {
+                    own.hear(from, group, url, status);
+                });
+                all
+            };
+            backups.get_or_insert_with(start).check(plan)?;
         }
         let Some(all) = &*backups else { return Ok(()) };
 

@@ -73,7 +73,13 @@ impl Role for Local {
         if let Some(time_ms) = command_time::load(writer.engine()) {
             writer.raise_time_floor(time_ms);
         }
-        positions::begin(writer.engine(), disk, dir, writer.wall_ms(), writer.runtime().random())
+        positions::begin(
+            writer.engine(),
+            disk,
+            dir,
+            writer.clock().wall_ms(),
+            writer.runtime().random(),
+        )
     }
 
     fn commit(&self, writer: &Writer, write: Arc<Write>) -> Result<Position> {
@@ -141,7 +147,7 @@ impl Role for Local {
         // change before its writes.
         let order = writer.lock_order(false);
         let (state, last) = self.commands.state_after_all_writes(writer)?;
-        let now_ms = writer.now_ms();
+        let now_ms = writer.clock().now_ms();
         writer.raise_time_floor(now_ms);
 
         // If the command writes nothing, its reply or error may still stem from a pending write. A

@@ -113,12 +113,12 @@ impl Role for Reader {
         // replace a newer engine by an older one.
         let mut tail = lock(&self.tail);
         let current = Arc::clone(&lock(writer));
-        let began_ms = current.wall_ms();
+        let began_ms = current.clock().wall_ms();
 
         // A tail that has failed may have consumed entries, so it is never used again.
         *tail = tail.take().and_then(|tail| tail.follow(&*self.disk, &self.dir, current.engine()));
         if tail.is_some() {
-            current.load_seen_expired();
+            current.clock().load_seen_expired();
         } else {
             let (engine, new_tail) = self.recover_after(current.engine())?;
             let mut new = self.writer(engine)?;
@@ -156,7 +156,7 @@ impl Role for Reader {
         now_ms: u64,
     ) -> Result<Option<(Deadline, Value)>> {
         self.renewals.find(row, now_ms, writer.engine(), |ahead| {
-            let current_ms = writer.wall_ms();
+            let current_ms = writer.clock().wall_ms();
             let followed = ahead.and_then(|Ahead { engine, tail, .. }| {
                 let tail = tail?.follow(&*self.disk, &self.dir, &engine)?;
                 Some((engine, Some(tail)))

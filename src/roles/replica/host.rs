@@ -7,9 +7,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use strandline_backup::schedule::Status;
+use strandline_backup::{Archiver, REPLICATED, Target};
 use strandline_disk::runtime::Wait;
 use strandline_engine as engine;
-use strandline_engine::Index;
+use strandline_engine::{GroupId, Index};
 use strandline_node as node;
 use strandline_node::{GroupHandle, Node, NodeId, Refusal, Waiter};
 use strandline_replication::group::{DelayReport, TimeUncertainty};
@@ -21,12 +23,23 @@ use crate::{Error, Leadership, Result};
 /// The Raft node below a store. Most methods stand for those of [`GroupHandle`]. A cluster test
 /// replaces the node by a simulated one.
 pub(crate) trait Host: Send + Sync {
-    /// Returns the node and its group, unless they are simulated.
+    /// Returns the node and its group, for what a cluster test does not simulate: the map of the
+    /// cluster, its administration, and requests to single peers.
     fn real(&self) -> Option<&RealHost>;
     /// Returns the id of the node.
     fn id(&self) -> NodeId;
+    fn group_id(&self) -> GroupId {
+        GroupId::FIRST
+    }
+    fn is_witness(&self) -> bool {
+        false
+    }
     fn engine(&self) -> &engine::Engine;
     fn now_ms(&self) -> u64;
+    /// Returns whether the group has told this replica its time.
+    fn knows_time(&self) -> bool {
+        true
+    }
     /// Returns how wrong that time may be.
     fn time_uncertainty(&self) -> TimeUncertainty {
         TimeUncertainty::default()
@@ -75,6 +88,17 @@ pub(crate) trait Host: Send + Sync {
     /// Returns the error that the caller of a refused request gets.
     fn explain(&self, refusal: Refusal) -> Error;
 
+    /// Returns an archiver that backs the group up from this replica.
+    fn archiver(
+        self: Arc<Self>,
+        target: &Target,
+        epochs: ReadEpochs,
+    ) -> strandline_backup::Result<Archiver>;
+    /// Returns the nodes that can back the group up, starting with the responsible one.
+    fn backup_candidates(&self) -> Vec<NodeId>;
+    /// Tells the other nodes the state of the backups in the target `url`.
+    fn publish_backups(&self, url: &str, status: &Status);
+
     /// Shows a cluster test the outcome that the caller of a write gets.
     fn observe_outcome(&self, _sequence: u64, _outcome: &Result<Reply>) {}
 
@@ -122,6 +146,9 @@ pub(crate) trait Host: Send + Sync {
 /// Returns the reason why a machine cannot decode a reply.
 #[cfg(feature = "simulation")]
 pub(crate) type CheckReply = fn(&[u8]) -> Option<String>;
+
+/// Returns the present epochs of a replica, which give its entries their positions.
+pub(crate) type ReadEpochs = Box<dyn Fn() -> engine::Epochs + Send>;
 
 /// Returns the size of the window that the memory budget of `engine` allows.
 pub(crate) fn window_size_for(engine: &engine::Engine) -> usize {
@@ -179,6 +206,44 @@ impl Host for RealHost {
 
     fn now_ms(&self) -> u64 {
         self.group.now_ms()
+    }
+
+    fn knows_time(&self) -> bool {
+        self.group.knows_time()
+    }
+
+    fn group_id(&self) -> GroupId {
+        self.group.id()
+    }
+
+    fn is_witness(&self) -> bool {
+        self.group.is_witness()
+    }
+
+    fn archiver(
+        self: Arc<Self>,
+        target: &Target,
+        epochs: ReadEpochs,
+    ) -> strandline_backup::Result<Archiver> {
+        let Self { node, group, .. } = &*self;
+        let no_login = Box::new(|| None);
+        node::backup::archiver_with(
+            Some(node),
+            group,
+            node.dir(),
+            REPLICATED,
+            target,
+            no_login,
+            epochs,
+        )
+    }
+
+    fn backup_candidates(&self) -> Vec<NodeId> {
+        node::backup::candidates(&self.node, self.group.id())
+    }
+
+    fn publish_backups(&self, url: &str, status: &Status) {
+        node::backup::publish(&self.node, self.group.id(), url, status);
     }
 
     fn time_uncertainty(&self) -> TimeUncertainty {

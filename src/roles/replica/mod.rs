@@ -34,10 +34,10 @@ mod tests;
 pub(crate) mod window;
 
 use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
-use strandline_disk::runtime::block_on;
+use futures_channel::oneshot;
+use strandline_disk::runtime::{Runtime, block_on};
 use strandline_engine as engine;
 use strandline_engine::monitoring::Requests;
 use strandline_node as node;
@@ -56,8 +56,9 @@ use crate::{Error, Result, StorageError};
 pub(crate) struct ReplicatedLog {
     proposer: Arc<Proposer>,
     handler: Arc<HandlerState>,
-    /// The proposer's thread. It is `None` once the replica is closed, and in a cluster test.
-    thread: Mutex<Option<JoinHandle<()>>>,
+    /// Completes when the proposer's thread ends. It is `None` once the replica is closed, and in a
+    /// cluster test.
+    thread: Mutex<Option<oneshot::Receiver<()>>>,
     /// The reads that wait until this node is current.
     reads: Requests,
 }
@@ -71,8 +72,12 @@ impl ReplicatedLog {
 
     pub(crate) fn start(proposer: Arc<Proposer>, handler: Arc<HandlerState>) -> Result<Self> {
         let log = Self::new(Arc::clone(&proposer), handler);
-        let thread = std::thread::Builder::new().name("strandline-propose".into());
-        let thread = thread.spawn(move || proposer.run()).map_err(node::Error::System)?;
+        let (running, thread) = oneshot::channel();
+        let run = move || {
+            proposer.run();
+            drop((proposer, running));
+        };
+        Runtime::current().spawn("strandline-propose", run).map_err(node::Error::System)?;
         *lock(&log.thread) = Some(thread);
         Ok(log)
     }
@@ -83,7 +88,7 @@ impl ReplicatedLog {
 
     pub(crate) fn real_host(&self) -> Result<&RealHost> {
         let reason =
-            "a cluster test does not simulate backups, ingestions or a group's administration";
+            "a cluster test does not simulate archivers, ingestions or a group's administration";
         self.host().real().ok_or_else(|| Error::InvalidArgument(reason.into()))
     }
 
@@ -161,7 +166,7 @@ impl ReplicatedLog {
         // joining it fails those writes, which could otherwise wait for their timeout.
         let closed = self.real_host().and_then(RealHost::close);
         // A panic of the thread has been printed, and must not keep the store open.
-        let _ = running.join();
+        let _ = block_on(Duration::MAX, running);
         closed
     }
 }

@@ -15,10 +15,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use strandline_disk::runtime::{self, block_on};
+use strandline_disk::runtime::{self, Runtime, block_on};
 use strandline_engine as engine;
 use strandline_engine::{Index, KeyspaceId};
 use strandline_node::{GroupId, MemberRole, Node, NodeId, service};
@@ -57,7 +56,7 @@ struct Shortage {
 pub(crate) struct PreparationService {
     spaces: Mutex<BTreeMap<GroupId, Weak<IngestionSpace>>>,
     /// The threads that write tables, until their end has been reported.
-    preparing: Mutex<BTreeMap<(GroupId, KeyspaceId), JoinHandle<()>>>,
+    preparing: Mutex<BTreeMap<(GroupId, KeyspaceId), Weak<()>>>,
 }
 
 impl PreparationService {
@@ -86,24 +85,26 @@ impl PreparationService {
 
         let mut threads = lock(&self.preparing);
         if let Some(thread) = threads.get(&(group, staging)) {
-            return Ok(thread.is_finished() && threads.remove(&(group, staging)).is_some());
+            return Ok(thread.strong_count() == 0 && threads.remove(&(group, staging)).is_some());
         }
 
         // A finished thread stays listed until its node polls again, but that node may have died.
         // If it is alive, its next request starts another thread, which finds the tables already
         // written.
         if threads.len() >= PREPARATIONS_MAX {
-            threads.retain(|_, thread| !thread.is_finished());
+            threads.retain(|_, thread| thread.strong_count() > 0);
         }
         if threads.len() < PREPARATIONS_MAX && space.has_applied(Index(last)) {
             // An error can be ignored here. Applying the ingestion's entry writes the tables again,
             // and reports it.
-            let prepare = move || drop(space.prepare(staging, Index(last)));
-            let Ok(thread) = thread::Builder::new().name("ingestion".into()).spawn(prepare) else {
+            let running = Arc::new(());
+            let thread = Arc::downgrade(&running);
+            let prepare = move || drop((space.prepare(staging, Index(last)), space, running));
+            if Runtime::current().spawn("ingestion", prepare).is_err() {
                 // Without a thread, report the end so that nobody waits. Applying the entry writes
                 // the tables.
                 return Ok(true);
-            };
+            }
             threads.insert((group, staging), thread);
         }
         Ok(false)

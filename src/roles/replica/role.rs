@@ -191,7 +191,7 @@ impl Role for ReplicatedLog {
     }
 
     fn knows_time(&self) -> bool {
-        self.host().real().is_none_or(|host| host.group().knows_time())
+        self.host().knows_time()
     }
 
     fn unconfirmed_ms(&self) -> u64 {
@@ -348,7 +348,7 @@ impl Role for ReplicatedLog {
     }
 
     fn group(&self) -> Option<GroupId> {
-        self.host().real().map(|host| host.group().id())
+        Some(self.host().group_id())
     }
 
     fn close(&self, _: &Engine) -> Result<()> {

@@ -101,6 +101,7 @@ pub(super) struct Audit {
 ///
 /// Seconds and nanoseconds fill most of their integer, so they get a shorter span. A random number
 /// then matches with a probability of less than 1 in 100 million.
+#[allow(clippy::disallowed_methods, reason = "it looks for the real time")]
 fn has_real_time(bytes: &[u8]) -> bool {
     const UINT_32: u8 = 0xce;
     const UINT_64: u8 = 0xcf;

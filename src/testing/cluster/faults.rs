@@ -14,6 +14,7 @@
 //! | `Transfers` | the leader hands over, and may get the leadership back at once |
 //! | `StaleLeader` | ambushes; a deposed leader's program learns of it late; `host` discards runs |
 //! | `StaleLeader` | also, a write is refused, or gets `Unknown` and arrives later |
+//! | any, if the program keeps backups | the writes to their target fail for a while |
 //! | `StaleReads` | `host` serves old snapshots |
 //!
 //! Times are in microseconds, and `chance(n)` means `n` in 1,000.
@@ -54,6 +55,8 @@ pub(super) enum Fault {
     TransferTo(ReplicaId),
     JumpClock,
     AlignClocks,
+    /// The writes to the backup target begin or cease to fail.
+    FailTarget(bool),
     /// The proposer is told that the outcome of an attempt is unknown.
     ReportUnknown(Waiter),
 }
@@ -84,6 +87,9 @@ pub(super) fn begin(world: &mut World) {
     if world.swarm.has(FaultClass::ClockJumps) {
         schedule(world, 0, 400, Fault::JumpClock);
     }
+    if world.state.run.program.options.backups.is_some() {
+        schedule(world, 0, 1500, Fault::FailTarget(true));
+    }
 }
 
 pub(super) fn end(world: &mut World) {
@@ -91,6 +97,7 @@ pub(super) fn end(world: &mut World) {
     world.end_faults();
     world.state.run.end_faults();
     world.state.ambush = None;
+    world.state.run.backups.set_failing(false);
     align_clocks(world);
 }
 
@@ -120,6 +127,15 @@ pub(super) fn inject(world: &mut World, fault: Fault) {
         }
         Fault::Interrupt => interrupt(world),
         Fault::TransferTo(id) => hand_over(world, AdminCommand::Transfer(NodeId::hosting(id))),
+        Fault::FailTarget(is_failing) => {
+            schedule(world, 100, 1500, Fault::FailTarget(!is_failing));
+            world.state.run.backups.set_failing(is_failing);
+            report(world, |report| report.target_failures += u64::from(is_failing));
+            note(
+                world,
+                if is_failing { "the backup target fails" } else { "the target works again" },
+            );
+        }
         Fault::JumpClock => jump_clock(world),
         Fault::AlignClocks => {
             schedule(world, 50, 500, Fault::JumpClock);

@@ -16,21 +16,26 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use event_listener::Event;
+use strandline_backup::schedule::Status;
+use strandline_backup::{Archiver, Target};
+use strandline_disk::Disk;
 use strandline_disk::runtime::Wait;
 use strandline_engine as engine;
 use strandline_engine::{Index, View};
 use strandline_replication::group::{
-    Delay, DelayReport, GroupMember, NodeId, Proposal, Refusal, Shared, Waiter,
+    Delay, DelayReport, GroupMember, NodeId, Proposal, Refusal, Shared, TimeUncertainty, Waiter,
 };
+use strandline_simulation::driver::node::DIR;
 use strandline_simulation::world::swarm::{FaultClass, Swarm};
 use strandline_simulation::world::time::{Clock, Time};
 
 use super::audit::ProcessId;
+use super::backups::SimulatedSource;
 use super::holdups::Holdups;
 use super::program::Run;
 use crate::commit::lock;
 use crate::roles::replica::format::Reply;
-use crate::roles::replica::host::{CheckReply, Host, RealHost, window_size_for};
+use crate::roles::replica::host::{CheckReply, Host, ReadEpochs, RealHost, window_size_for};
 use crate::{Error, Leadership, Result};
 
 /// The pause before a read that met an election is repeated.
@@ -59,6 +64,7 @@ pub(super) enum Request {
 pub(super) struct SimulatedHost {
     process: ProcessId,
     db: engine::Engine,
+    disk: Arc<dyn Disk>,
     shared: Arc<Shared>,
     clock: Mutex<Clock>,
     timeout: Duration,
@@ -90,6 +96,7 @@ impl SimulatedHost {
     pub(super) fn new(
         process: ProcessId,
         member: &GroupMember,
+        disk: Arc<dyn Disk>,
         clock: Clock,
         timeout: Duration,
         run: Arc<Run>,
@@ -105,6 +112,7 @@ impl SimulatedHost {
             process,
             indexes: Mutex::new((db.applied(), db.applied())),
             db,
+            disk,
             shared: Arc::clone(member.shared()),
             clock: Mutex::new(clock),
             timeout,
@@ -190,7 +198,7 @@ impl SimulatedHost {
         announced.is_leader.then_some(announced.term)
     }
 
-    async fn confirm_read(&self) {
+    pub(super) async fn confirm_read(&self) {
         loop {
             let (reader, result) = async_channel::bounded(1);
             lock(&self.requests).push(Request::Read(reader));
@@ -219,6 +227,33 @@ impl Host for SimulatedHost {
     fn now_ms(&self) -> u64 {
         let steady_us = lock(&self.clock).steady_us(self.run.scheduler.time());
         self.shared.time().at(steady_us).unwrap_or_else(|| self.wall_ms())
+    }
+
+    fn knows_time(&self) -> bool {
+        self.shared.time().is_known()
+    }
+
+    fn time_uncertainty(&self) -> TimeUncertainty {
+        self.shared.time().uncertainty()
+    }
+
+    fn archiver(
+        self: Arc<Self>,
+        target: &Target,
+        epochs: ReadEpochs,
+    ) -> strandline_backup::Result<Archiver> {
+        let cluster = Some("cluster-simulated".into());
+        let disk = Arc::clone(&self.disk);
+        let archive = target.archive_of(disk, DIR.as_ref(), cluster, self.group_id())?;
+        Ok(Archiver::new(SimulatedSource(self, epochs), archive))
+    }
+
+    fn backup_candidates(&self) -> Vec<NodeId> {
+        self.run.backups.candidates()
+    }
+
+    fn publish_backups(&self, url: &str, status: &Status) {
+        self.run.backups.publish(self.id(), url, status);
     }
 
     fn window_size(&self) -> usize {

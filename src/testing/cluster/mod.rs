@@ -11,12 +11,15 @@
 //! | `holdups` | stops the program's threads inside the calls of the store |
 //! | `host` | connects a store to its simulated replica |
 //! | `runtime` | runs the jobs of a store as simulated threads |
+//! | `backups` | stands in for the target, and for the node's part of the scheduled backups |
+//! | `recovery` | checks that health tells the truth, and that everything resumes |
 //! | `audit` | compares what the callers are told with what the replicas apply |
 //! | `history`, `report` | the events that a failure prints, and their counts |
 //! | `types` | shows commands and replies in the history |
 //! | `speculation` | stale transactions for Strandline's own simulator |
 
 mod audit;
+mod backups;
 mod faults;
 mod history;
 mod holdups;
@@ -24,6 +27,7 @@ mod host;
 mod operator;
 mod process;
 mod program;
+mod recovery;
 mod report;
 mod runtime;
 mod scenario;
@@ -148,8 +152,9 @@ const OUTAGES: [FaultClass; 5] = {
 /// # What is simulated
 ///
 /// Commands, writes, reads, transactions and feeds work, blocking or async. Each client and each
-/// task has a thread, of which one runs at a time. Backups, ingestions and the administration of
-/// the [group](Db::group) return an error.
+/// task has a thread, of which one runs at a time. The stores delete expired keys, and keep their
+/// [scheduled backups](Options::backups) in a simulated target. Archivers, ingestions and the
+/// administration of the [group](Db::group) return an error.
 ///
 /// Wait only for the store, for the [`Process`], and for async channels and locks between its
 /// tasks. Hold no blocking lock meanwhile. Other threads and async runtimes are not simulated. A
@@ -294,8 +299,8 @@ where
     /// [`Options::replicated`], because the test chooses the settings of the nodes.
     ///
     /// Each process gets a memory budget of its own, with the same limit. The test lowers the size
-    /// of memtables, so that a short run flushes them. It does all background work without pauses
-    /// or not at all, so options that set its rate have no effect. Without
+    /// of memtables, so that a short run flushes them. It compacts without pauses and does not
+    /// scrub, so the options that set those rates have no effect. Without
     /// [`retain_commits`](Options::retain_commits), it trims the log as early as it can.
     ///
     /// # Panics
@@ -303,9 +308,7 @@ where
     /// If a node would refuse the options.
     #[track_caller]
     pub fn options(self, options: Options) -> Self {
-        if let Err(error) =
-            options.validate_for_replica().and_then(|()| options.validate_for_test())
-        {
+        if let Err(error) = options.validate_for_replica() {
             panic!("a cluster test cannot open its stores with these options: {error}");
         }
         Self { options, ..self }
@@ -461,6 +464,7 @@ fn run_seeds(program: &Arc<Program>) -> Report {
 
 /// Runs one seed on another thread, and returns `None` if that is stuck. The event loop notices a
 /// stuck client or task, but it runs the program's commands and some of its destructors itself.
+#[allow(clippy::disallowed_methods, reason = "it watches the simulation from outside")]
 fn supervise(program: &Arc<Program>, swarm: Swarm, is_printed: bool) -> Option<Simulated> {
     let (running, ended) = sync_channel::<()>(0);
     let own = Arc::clone(program);

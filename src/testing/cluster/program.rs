@@ -20,6 +20,7 @@ use strandline_simulation::world::time::MILLISECOND;
 use strandline_simulation::world::violation::{CheckResult, Checker, Violation};
 
 use super::audit::Audit;
+use super::backups::Site;
 use super::host::SimulatedHost;
 use super::process::{Client, Process};
 use super::runtime::ProcessRuntime;
@@ -151,13 +152,19 @@ pub(super) struct Run {
     pub scheduler: Scheduler,
     pub notes: Mutex<Notes>,
     pub audit: Mutex<Audit>,
+    pub backups: Site,
     has_faults: AtomicBool,
 }
 
 impl Run {
-    pub(super) fn new(program: Arc<Program>, scheduler: Scheduler, audit: Audit) -> Self {
+    pub(super) fn new(
+        program: Arc<Program>,
+        scheduler: Scheduler,
+        audit: Audit,
+        backups: Site,
+    ) -> Self {
         let notes = Mutex::new((program.new_notes)());
-        Self { program, scheduler, notes, audit: audit.into(), has_faults: true.into() }
+        Self { program, scheduler, notes, audit: audit.into(), backups, has_faults: true.into() }
     }
 
     pub(super) fn has_faults(&self) -> bool {

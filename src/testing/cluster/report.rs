@@ -47,6 +47,8 @@ report! {
     stalls "stalls of one client or task",
     holdups "threads that were held up inside a call of the store",
     clock_jumps "clock jumps",
+    target_failures "failures of the backup target",
+    outages "long outages of a node, after the check",
     snapshots "Raft snapshots",
     replacements "nodes that joined in place of one that left",
     upgrades "upgrades of a node",

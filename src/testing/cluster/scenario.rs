@@ -28,11 +28,13 @@ use strandline_simulation::world::time::{MILLISECOND, SECOND, Time};
 use strandline_simulation::world::violation::{CheckResult, Checker, Violation, ensure};
 
 use super::audit::{Audit, AuditedHandler, ProcessId};
+use super::backups::Site;
 use super::faults::{self, Ambush, Caller, DELAY_MAX, Fault};
 use super::history::History;
 use super::host::{Reader, Request, SimulatedHost};
 use super::operator::{self, Operator, Work};
 use super::program::{CLIENTS_PER_NODE, Duty, Instance, Program, Run};
+use super::recovery;
 use super::report::Report;
 use super::runtime::ProcessRuntime;
 use crate::commit::lock;
@@ -41,6 +43,7 @@ use crate::roles::replica::handler::{HandlerState, RequestHandler};
 use crate::roles::replica::proposer::Proposer;
 use crate::testing::Stop;
 use crate::types::error::panic_message;
+use crate::upkeep::backups::cluster::NodeBackups;
 use crate::{Db, Options};
 
 pub(super) const FOUNDERS: [ReplicaId; 3] = [ReplicaId(1), ReplicaId(2), ReplicaId(3)];
@@ -78,7 +81,7 @@ pub(super) fn simulate(program: Arc<Program>, swarm: &Swarm, is_printed: bool) -
     let scheduler = Scheduler::new(swarm.stream("program"));
     let _entered = (scheduler.enter(), ProcessRuntime::new(scheduler.clone()).handle().enter());
     let audit = Audit::new(History::new(scheduler.clone(), is_printed));
-    let run = Arc::new(Run::new(program, scheduler, audit));
+    let run = Arc::new(Run::new(program, scheduler, audit, Site::new(swarm.seed)));
 
     let cluster = Cluster {
         run: Arc::clone(&run),
@@ -137,6 +140,7 @@ pub(super) struct Process {
     /// `None` until the replica has been opened.
     instance: Option<Instance>,
     workers: Vec<Worker>,
+    backups: Option<Arc<NodeBackups>>,
     readers: BTreeMap<u64, Reader>,
     /// The thread that has last left a part of its call to a job.
     delegator: Option<Caller>,
@@ -159,7 +163,7 @@ struct Worker {
 }
 
 impl Process {
-    fn instance(&self) -> &Instance {
+    pub(super) fn instance(&self) -> &Instance {
         self.instance.as_ref().expect("the process has started")
     }
 
@@ -301,11 +305,14 @@ impl Scenario for Cluster {
         faults::end(world);
         run_for(world, DELAY_MAX)?;
         wait_for(world, check_clients)?;
+        recovery::finish_expiry(world)?;
         finish_tasks(world)?;
         wait_for(world, check_settled)?;
 
         compare_replicas(world)?;
-        check_program(world)
+        check_program(world)?;
+        stop_tasks(world);
+        recovery::check(world)
     }
 
     fn handle(world: &mut World, event: Event) -> CheckResult {
@@ -340,6 +347,7 @@ impl Scenario for Cluster {
             handler: handler.shared(),
             instance: None,
             workers: Vec::new(),
+            backups: None,
             readers: BTreeMap::new(),
             delegator: None,
             awaits_news: false,
@@ -362,6 +370,7 @@ impl Scenario for Cluster {
         let process = process(world, id);
         lock(&run.audit).record_start(process.id, version, run.program.versions[version].types);
 
+        process.backups = run.backups.join(NodeId::hosting(id), &db, &run.program.options);
         let instance = Instance { run, version, db, host, runtime, progress: Arc::default() };
         process.instance = Some(instance.clone());
         instance.spawn(Duty::Proposer, move || proposer.run());
@@ -507,6 +516,7 @@ fn open_store(
     let host = Arc::new(SimulatedHost::new(
         process.program.id,
         &process.group,
+        node.disk.mount(),
         node.clock.clone(),
         timeout,
         Arc::clone(&world.state.run),
@@ -525,7 +535,7 @@ fn open_store(
     (db.expect("a simulated job always starts"), host, proposer)
 }
 
-fn run_for(world: &mut World, duration: u64) -> CheckResult {
+pub(super) fn run_for(world: &mut World, duration: u64) -> CheckResult {
     run_until(world, world.queue.now().after(duration))
 }
 
@@ -696,15 +706,19 @@ fn finish_tasks(world: &mut World) -> CheckResult {
     run_for(world, TASKS_FINISH_WITHIN)?;
 
     note(world, "the tasks are stopped");
+    stop_tasks(world);
+
+    // Their last writes may still be on their way.
+    run_for(world, 100 * MILLISECOND)
+}
+
+fn stop_tasks(world: &mut World) {
     for id in world.running() {
         let own = process(world, id);
         lock(&own.instance().progress).refuses_tasks = true;
         own.update_threads();
         own.kill_tasks();
     }
-
-    // Their last writes may still be on their way.
-    run_for(world, 100 * MILLISECOND)
 }
 
 /// Returns what `read` finds on each running replica.

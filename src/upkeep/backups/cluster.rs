@@ -11,14 +11,14 @@ use std::sync::{Arc, Mutex, Weak};
 
 use strandline_backup::Archiver;
 use strandline_backup::schedule::Status;
-use strandline_disk::Disk;
 use strandline_disk::sync::lock;
-use strandline_node::backup::{self, Reporters, candidates};
-use strandline_node::platform::clock::{self, Instant};
-use strandline_node::{GroupId, Node, NodeId};
+use strandline_disk::{Disk, runtime};
+use strandline_node::backup::Reporters;
+use strandline_node::platform::clock::Instant;
+use strandline_node::{GroupId, NodeId};
 
 use super::{Backups, Plan, Shared, State};
-use crate::roles::replica::host::RealHost;
+use crate::roles::replica::host::Host;
 use crate::writer::Writer;
 use crate::{Error, Result};
 
@@ -39,11 +39,9 @@ pub(super) struct Duty {
 }
 
 impl NodeBackups {
-    pub(crate) fn new(node: &Node, plan: Plan) -> Arc<Self> {
-        let all = Arc::new(Self { plan, stores: Mutex::default(), is_target_used: Arc::default() });
-        let own = Arc::clone(&all);
-        backup::listen(node, move |from, group, url, status| own.hear(from, group, url, status));
-        all
+    /// The caller must pass the reports of the other nodes to [`hear`](Self::hear).
+    pub(crate) fn new(plan: Plan) -> Arc<Self> {
+        Arc::new(Self { plan, stores: Mutex::default(), is_target_used: Arc::default() })
     }
 
     /// Fails unless a store that asks for `plan` gets that.
@@ -65,9 +63,9 @@ impl NodeBackups {
         writer: &Arc<Writer>,
         location: (&Arc<dyn Disk>, &Path),
     ) -> Result<Backups> {
-        let group = host_of(writer).expect("a node's store is replicated").group().id();
+        let group = host_of(writer).expect("a node's store is replicated").group_id();
         let duty = Duty {
-            reporters: Reporters::new(Instant::now()),
+            reporters: Reporters::new(Instant::from_std(runtime::now())),
             since: None,
             is_target_used: Arc::clone(&self.is_target_used),
         };
@@ -79,7 +77,8 @@ impl NodeBackups {
         Backups::run(shared, writer, location)
     }
 
-    fn hear(&self, from: NodeId, group: GroupId, url: &str, report: Status) {
+    /// Takes the report of another node.
+    pub(crate) fn hear(&self, from: NodeId, group: GroupId, url: &str, report: Status) {
         if url != self.plan.target.url() {
             return;
         }
@@ -88,24 +87,24 @@ impl NodeBackups {
 
         let mut state = shared.state();
         if let Some(duty) = &mut state.duty {
-            duty.reporters.note(from, &report, Instant::now());
+            duty.reporters.note(from, &report, Instant::from_std(runtime::now()));
         }
         // A report without an error is sent only when the archive has advanced.
         state.waiting_since.take_if(|_| report.error.is_none());
-        state.status.merge(report, clock::now_ms());
+        state.status.merge(report, runtime::since_epoch().as_millis() as u64);
     }
 }
 
-fn host_of(writer: &Writer) -> Option<&RealHost> {
-    writer.role().replica()?.host().real()
+fn host_of(writer: &Writer) -> Option<&dyn Host> {
+    Some(writer.role().replica()?.host())
 }
 
 /// Decides whether this node is responsible, and returns whether its worker must run.
 pub(super) fn review(state: &mut State, writer: &Writer) -> bool {
     let Some((duty, host)) = state.duty.as_mut().zip(host_of(writer)) else { return false };
-    let now = Instant::now();
-    let candidates = candidates(host.node(), host.group().id());
-    let rank = candidates.iter().position(|id| *id == host.node().id());
+    let now = Instant::from_std(runtime::now());
+    let candidates = host.backup_candidates();
+    let rank = candidates.iter().position(|id| *id == host.id());
 
     let is_due =
         rank.is_some_and(|rank| duty.reporters.is_due(&candidates[..rank], duty.since, now));
@@ -113,13 +112,14 @@ pub(super) fn review(state: &mut State, writer: &Writer) -> bool {
     let has_changed = std::mem::replace(&mut state.is_responsible, is_due) != is_due;
 
     // Even an idle store needs rounds, or another node would take its silence for a failure.
-    let is_silent = state.archived.is_none_or(|(_, at)| at.elapsed() >= Archiver::LOG_INTERVAL);
+    let is_silent =
+        state.archived.is_none_or(|(_, at)| runtime::since(at) >= Archiver::LOG_INTERVAL);
     has_changed || is_due && is_silent
 }
 
 pub(super) fn publish(writer: &Writer, shared: &Shared, status: &Status) {
     if let Some(host) = host_of(writer) {
-        backup::publish(host.node(), host.group().id(), shared.plan.target.url(), status);
+        host.publish_backups(shared.plan.target.url(), status);
     }
 }
 

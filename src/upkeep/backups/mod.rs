@@ -13,13 +13,15 @@ mod local;
 mod worker;
 
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use event_listener::Event;
 use strandline_backup::schedule::{Age, STALLED_AFTER, STOP_TIMEOUT, Status, is_overdue};
 use strandline_backup::{Archiver, Embedded, Error, GapMonitor, Progress, Target, Watch};
 use strandline_disk::Disk;
-use strandline_disk::pool::{Job, JobClass};
+use strandline_disk::pool::JobClass;
+use strandline_disk::runtime::{self, Job, Runtime};
 use strandline_disk::sync::lock;
 use strandline_engine::{GroupId, Index};
 
@@ -34,6 +36,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The schedule of one store.
 pub(crate) struct Backups {
+    runtime: Runtime,
     shared: Arc<Shared>,
     job: Job,
 }
@@ -48,7 +51,7 @@ struct Shared {
     progress: Progress,
     state: Mutex<State>,
     /// Notified when the worker has stopped.
-    stopped: Condvar,
+    stopped: Event,
 }
 
 #[derive(Default)]
@@ -82,16 +85,26 @@ impl Drop for Hurry<'_> {
     }
 }
 
+impl State {
+    /// Returns whether other nodes take part, whose silence shows that the archive has stalled.
+    fn is_shared(&self) -> bool {
+        cfg_select! {
+            feature = "replicated" => self.duty.is_some(),
+            _ => false,
+        }
+    }
+}
+
 impl Shared {
     fn new(plan: Plan, state: State) -> Arc<Self> {
         let watch = Watch::default();
         Arc::new(Self {
             plan: Plan { target: watch.wrap(&plan.target), ..plan },
             watch,
-            started: Instant::now(),
+            started: runtime::now(),
             progress: Progress::default(),
             state: Mutex::new(state),
-            stopped: Condvar::new(),
+            stopped: Event::new(),
         })
     }
 
@@ -107,6 +120,7 @@ impl Backups {
         writer: &Arc<Writer>,
         location: (&Arc<dyn Disk>, &Path),
     ) -> Result<Self> {
+        let _entered = writer.runtime().enter();
         let state = State { is_responsible: true, ..State::default() };
         Self::run(Shared::new(plan, state), writer, location)
     }
@@ -117,15 +131,17 @@ impl Backups {
         (disk, dir): (&Arc<dyn Disk>, &Path),
     ) -> Result<Self> {
         let mut worker = Worker::new(Arc::clone(&shared), writer, disk, dir);
-        Ok(Self { shared, job: Job::new(JobClass::Dedicated, move || worker.run())? })
+        let runtime = writer.runtime().clone();
+        let job = runtime.upkeep(JobClass::Dedicated, move || worker.run())?;
+        Ok(Self { runtime, shared, job })
     }
 
     /// Wakes the worker if it may have work. Returns whether to call this again in a second.
     pub(crate) fn review(&self, writer: &Writer) -> bool {
         let mut state = self.shared.state();
         let is_behind = state.archived.is_none_or(|(index, _)| index != writer.engine().applied());
-        let is_awaited = is_behind || writer.role().is_replicated();
-        state.waiting_since = is_awaited.then(|| state.waiting_since.unwrap_or_else(Instant::now));
+        let is_awaited = is_behind || state.is_shared();
+        state.waiting_since = is_awaited.then(|| state.waiting_since.unwrap_or_else(runtime::now));
 
         let must_run = is_behind && state.is_responsible;
         #[cfg(feature = "replicated")]
@@ -141,7 +157,7 @@ impl Backups {
     /// notice that the target has gone, although somebody asks for its health.
     pub(crate) fn probe(&self) {
         let state = self.shared.state();
-        let is_old = state.archived.is_some_and(|(_, began)| began.elapsed() >= LOG_INTERVAL);
+        let is_old = state.archived.is_some_and(|(_, began)| runtime::since(began) >= LOG_INTERVAL);
         if is_old && state.is_responsible {
             self.job.wake();
         }
@@ -151,6 +167,10 @@ impl Backups {
         self.shared.state().erasures += 1;
         self.job.wake();
         Hurry(&self.shared)
+    }
+
+    pub(crate) fn target(&self) -> &Target {
+        &self.shared.plan.target
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -166,13 +186,13 @@ impl Backups {
             return Some(Problem::warning(ProblemKind::BackupFailing, description, remedy));
         }
 
-        let running = self.shared.started.elapsed();
+        let running = runtime::since(self.shared.started);
         let last_ms = state.status.last_backup_ms;
         let age = match last_ms {
             0 => running,
-            _ => state.newest.age(last_ms, writer.wall_ms()).unwrap_or_default(),
+            _ => state.newest.age(last_ms, writer.clock().wall_ms()).unwrap_or_default(),
         };
-        let waited = state.waiting_since.map(|since| since.elapsed()).unwrap_or_default();
+        let waited = state.waiting_since.map(runtime::since).unwrap_or_default();
         let gap = state.gaps.as_ref().and_then(|gaps| gaps.gap(writer.engine()));
 
         let (severity, description) = if let Some(silence) = self.shared.watch.overdue() {
@@ -195,7 +215,7 @@ impl Backups {
 
     /// Makes the worker begin its last round, and returns when that was first asked for.
     pub(crate) fn begin_stop(&self) -> Instant {
-        let began = *self.shared.state().stopping_since.get_or_insert_with(Instant::now);
+        let began = *self.shared.state().stopping_since.get_or_insert_with(|| self.runtime.now());
         self.job.wake();
         began
     }
@@ -204,11 +224,10 @@ impl Backups {
     pub(crate) fn stop(&self) -> bool {
         let began = self.begin_stop();
         let has_stopped_within = |limit: Duration| {
-            let left = limit.saturating_sub(began.elapsed());
-            let is_running = |state: &mut State| !state.has_stopped;
-            let waited =
-                self.shared.stopped.wait_timeout_while(self.shared.state(), left, is_running);
-            waited.unwrap_or_else(PoisonError::into_inner).0.has_stopped
+            let stopped = self.shared.stopped.listen();
+            let left = limit.saturating_sub(self.runtime.since(began));
+            let has_stopped = self.shared.state().has_stopped;
+            has_stopped || self.runtime.block_on(left, stopped).is_some()
         };
 
         // A backup gets some time to finish, or a program that runs only briefly would never have
@@ -229,15 +248,8 @@ pub(crate) fn open_archiver(
     writer.role().check_writable().map_err(|error| Error::InvalidInput(error.to_string()))?;
     #[cfg(feature = "replicated")]
     if let Some(replica) = writer.role().replica() {
-        use strandline_node::backup::archiver_with;
-
-        let host = replica.real_host().map_err(|error| Error::InvalidInput(error.to_string()))?;
-        let node = host.node();
-        let no_login = Box::new(|| None);
-        let program = strandline_backup::REPLICATED;
         let epochs = Box::new(replica.epochs_for_backups());
-        let dir = node.dir();
-        return archiver_with(Some(node), host.group(), dir, program, target, no_login, epochs);
+        return Arc::clone(&replica.proposer().host).archiver(target, epochs);
     }
 
     let archive = target.archive_of(Arc::clone(disk), dir, None, GroupId::FIRST)?;

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use strandline_backup::schedule::{Program, Schedule, Status};
 use strandline_backup::{Archiver, Created, Error, Result};
-use strandline_disk::Disk;
 use strandline_disk::pool::Next;
+use strandline_disk::{Disk, canary, runtime};
 use strandline_engine::Index;
 
 use super::{LOG_INTERVAL, Shared, open_archiver};
@@ -81,7 +81,11 @@ impl Worker {
             self.retire(is_stopping);
             return Next::WhenWoken;
         }
-        if let Some(rest) = self.failed.and_then(|(at, pause)| pause.checked_sub(at.elapsed())) {
+        if self.failed.is_some() && canary!("library/backups-end-at-a-failure") {
+            return Next::WhenWoken;
+        }
+        let rest = self.failed.map(|(at, pause)| pause.saturating_sub(runtime::since(at)));
+        if let Some(rest) = rest.filter(|rest| !rest.is_zero()) {
             return Next::After(rest);
         }
 
@@ -98,7 +102,7 @@ impl Worker {
     fn round(&mut self, log_interval: Duration) -> Result<Duration> {
         let context = &self.context;
         let retention = context.shared.plan.retention;
-        let began = Instant::now();
+        let began = runtime::now();
         let writer = context.writer()?;
         let applied = writer.engine().applied();
         // By a wrong clock, a backup could seem due, and would make the others seem older.
@@ -139,7 +143,7 @@ impl Worker {
             self.context.report(self.status(Some(error.to_string())));
             self.failed.map_or(RETRY_PAUSE_MIN, |(_, pause)| RETRY_PAUSE_MAX.min(2 * pause))
         };
-        self.failed = Some((Instant::now(), pause));
+        self.failed = Some((runtime::now(), pause));
         pause
     }
 
@@ -154,7 +158,9 @@ impl Worker {
         state.gaps = None;
         state.archived = None;
         state.has_stopped = is_stopping;
-        shared.stopped.notify_all();
+        if is_stopping {
+            shared.stopped.notify(usize::MAX);
+        }
     }
 }
 
@@ -191,13 +197,13 @@ impl Context {
 
         let mut state = self.shared.state();
         state.waiting_since.take_if(|_| status.error.is_none());
-        state.status.merge(status, writer.wall_ms());
+        state.status.merge(status, writer.clock().wall_ms());
     }
 }
 
 impl Program for Context {
     fn now_ms(&self) -> u64 {
-        self.writer().map_or(0, |writer| writer.wall_ms())
+        self.writer().map_or(0, |writer| writer.clock().wall_ms())
     }
 
     fn back_up(&self, archiver: &mut Archiver) -> Result<Created> {

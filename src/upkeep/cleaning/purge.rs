@@ -77,7 +77,7 @@ fn run(writer: &Writer, is_resting: &AtomicBool) -> Next {
     let mut has_failed = abandoned::discard(writer).is_err();
     let next = if writer.role().knows_time() {
         has_failed |= follow_clock(writer).is_err();
-        step(writer, confirmed_ms(writer)).0
+        step(writer, writer.clock().confirmed_ms()).0
     } else {
         Next::After(INTERVAL)
     };
@@ -90,6 +90,9 @@ fn run(writer: &Writer, is_resting: &AtomicBool) -> Next {
     let is_quiet = !has_failed && !was_written && next == Next::After(INTERVAL);
     let rest = time_without_work(writer).filter(|_| is_quiet);
     let was_resting = is_resting.swap(rest.is_some(), Ordering::Relaxed);
+    if next == Next::After(INTERVAL) && canary!("library/expiry-sleeps-for-ever") {
+        return Next::WhenWoken;
+    }
     rest.filter(|_| was_resting).map_or(next, Next::After)
 }
 
@@ -102,21 +105,16 @@ fn time_without_work(writer: &Writer) -> Option<Duration> {
     let applied = writer.engine().applied();
     let due = writer.sweep().next_due(applied)?;
     Some(
-        Duration::from_millis(due.0.saturating_sub(confirmed_ms(writer))).clamp(INTERVAL, REST_MAX),
+        Duration::from_millis(due.0.saturating_sub(writer.clock().confirmed_ms()))
+            .clamp(INTERVAL, REST_MAX),
     )
-}
-
-/// Returns the time by which keys may be deleted.
-pub(crate) fn confirmed_ms(writer: &Writer) -> u64 {
-    let unconfirmed_ms = writer.role().unconfirmed_ms();
-    writer.clock_ms().saturating_sub(unconfirmed_ms)
 }
 
 /// If the clock is behind the deadline of a key that was [seen](strandline_engine::SeenExpired) as
 /// expired, deletes the keys up to that deadline, so that the store can follow the clock.
 pub(crate) fn follow_clock(writer: &Writer) -> Result<()> {
-    let seen_ms = writer.seen_expired_ms();
-    if seen_ms <= writer.clock_ms() || writer.role().check_writable().is_err() {
+    let seen_ms = writer.clock().seen_expired_ms();
+    if seen_ms <= writer.clock().lifted_ms() || writer.role().check_writable().is_err() {
         return Ok(());
     }
 
@@ -129,7 +127,7 @@ pub(crate) fn follow_clock(writer: &Writer) -> Result<()> {
         // A key may be gone because of a deletion at the level `Memory`.
         writer.sync()?;
     }
-    writer.forget_expired(seen_ms)
+    writer.clock().forget_expired(seen_ms)
 }
 
 /// Deletes some keys that are due in each keyspace. Returns when to continue, and the first error.
@@ -359,7 +357,7 @@ mod tests {
             writer.engine().view().range(keyspace, engine::Range::all()).count()
         };
 
-        let deadline = writer.now_ms() + TTL.as_millis() as u64;
+        let deadline = writer.clock().now_ms() + TTL.as_millis() as u64;
         let mut batch = db.batch();
         batch.put_with_ttl(&sessions, "idle", "", TTL).unwrap();
         batch.put_with_ttl(&sessions, "renewed", "", TTL).unwrap();
@@ -409,7 +407,7 @@ mod tests {
         // The step plans to delete the index row that the deleted key has left. Before it commits,
         // the second ingestion writes that row again.
         let (snapshot, sequence) = writer.begin_visible();
-        let later_ms = writer.now_ms() + TTL.as_millis() as u64;
+        let later_ms = writer.clock().now_ms() + TTL.as_millis() as u64;
         let planned = plan(&writer, &snapshot, keyspace, sessions.layout(), later_ms, &mut None);
         ingest();
         let step = append(&writer, &snapshot, sequence, planned.unwrap(), OnConflict::FailAtOnce);
@@ -424,7 +422,7 @@ mod tests {
         let writer = db.store().writer().unwrap();
         let keyspace = sessions.id_in(db.store()).unwrap();
 
-        let deadline = writer.now_ms() + TTL.as_millis() as u64;
+        let deadline = writer.clock().now_ms() + TTL.as_millis() as u64;
         sessions.put_with_ttl("alive", "", TTL).unwrap();
         sessions.put_with_ttl("expired", "", TTL / 2).unwrap();
         disk.set_capacity(Some(disk.used()));
@@ -444,7 +442,7 @@ mod tests {
         let sessions: Keyspace = db.expiring_keyspace("sessions").unwrap();
         let writer = db.store().writer().unwrap();
 
-        let deadline = writer.now_ms() + TTL.as_millis() as u64;
+        let deadline = writer.clock().now_ms() + TTL.as_millis() as u64;
         let mut batch = db.batch();
         for key in 0..STEP_ROWS * 3 / 2 {
             batch.put_with_ttl(&sessions, key.to_string(), "", TTL).unwrap();

@@ -180,8 +180,8 @@ impl Examiner {
 
     fn of_clock(&mut self, writer: &Writer) -> Option<Problem> {
         // The store's time is read first, so that a pause in between cannot make it seem ahead.
-        let store_ms = writer.now_ms();
-        let wall_ms = writer.wall_ms();
+        let store_ms = writer.clock().now_ms();
+        let wall_ms = writer.clock().wall_ms();
         let ahead_ms = store_ms.saturating_sub(wall_ms);
         if ahead_ms >= CLOCK_ERROR_MAX_MS && writer.role().knows_time() {
             let description = format!("the store's time is {ahead_ms} ms ahead of the clock");
@@ -191,7 +191,7 @@ impl Examiner {
 
         // The nodes of a cluster compare their clocks with each other instead.
         let trends = self.trends.as_mut().filter(|_| writer.role().is_local())?;
-        let step_ms = trends.step_back_ms(|| writer.wall_ms(), runtime::now)?;
+        let step_ms = trends.step_back_ms(|| writer.clock().wall_ms(), runtime::now)?;
         let description = format!("the clock was set back by {step_ms} ms");
         let remedy = "Check the clock, because keys expire by it.";
         Some(Problem::warning(ProblemKind::ClockWrong, description, remedy))

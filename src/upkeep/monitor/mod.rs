@@ -214,6 +214,9 @@ impl Shared {
         let mut problems = lock(&self.examiner).examine(writer, &self.commits.requests);
         #[cfg(feature = "backup")]
         problems.extend(self.backups.get().and_then(|backups| backups.problem(writer)));
+        if strandline_disk::canary!("library/monitor-misses-critical-problems") {
+            problems.retain(|problem| problem.severity != Severity::Critical);
+        }
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
         problems
     }

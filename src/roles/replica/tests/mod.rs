@@ -46,6 +46,20 @@ struct Group {
 struct Node(NodeId, Arc<Group>);
 
 impl Host for Node {
+    fn archiver(
+        self: Arc<Self>,
+        _: &strandline_backup::Target,
+        _: super::host::ReadEpochs,
+    ) -> strandline_backup::Result<strandline_backup::Archiver> {
+        unreachable!("these tests take no backups")
+    }
+
+    fn backup_candidates(&self) -> Vec<NodeId> {
+        Vec::new()
+    }
+
+    fn publish_backups(&self, _: &str, _: &strandline_backup::schedule::Status) {}
+
     fn real(&self) -> Option<&RealHost> {
         None
     }
@@ -378,7 +392,6 @@ fn the_canaries_of_commands_are_caught() {
 
 #[test]
 fn a_guessed_time_neither_deletes_a_key_early_nor_shortens_its_life() {
-    use crate::upkeep::cleaning::purge::confirmed_ms;
     use crate::writer::Writer;
     use crate::writer::role::Role;
 
@@ -389,10 +402,10 @@ fn a_guessed_time_neither_deletes_a_key_early_nor_shortens_its_life() {
     let writer = Writer::new(group.log.db.clone(), replicated, &Default::default()).unwrap();
     let log = writer.role().replica().unwrap();
     let extend = |seconds| log.time_to_live(Duration::from_secs(seconds)).map(|ttl| ttl.as_secs());
-    assert_eq!((confirmed_ms(&writer), extend(5).unwrap()), (HOUR_MS, 5));
+    assert_eq!((writer.clock().confirmed_ms(), extend(5).unwrap()), (HOUR_MS, 5));
 
     *lock(&group.uncertainty) = TimeUncertainty { ahead_ms: 7000, behind_ms: 30_000 };
-    assert_eq!(confirmed_ms(&writer), HOUR_MS - 7000);
+    assert_eq!(writer.clock().confirmed_ms(), HOUR_MS - 7000);
     assert_eq!([0, 60].map(|seconds| extend(seconds).unwrap()), [0, 90]);
     assert!(matches!(extend(5), Err(Error::Unavailable(_))));
 }
