@@ -396,6 +396,11 @@ pub(crate) trait Role: Any + Send + Sync {
     /// Returns whether no other process writes to the store.
     fn is_only_writer(&self) -> bool;
 
+    /// Returns whether other nodes make commits, which wake no job of this process.
+    fn has_remote_commits(&self) -> bool {
+        false
+    }
+
     fn node_id(&self) -> u64 {
         LOCAL_NODE
     }

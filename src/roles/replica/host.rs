@@ -14,6 +14,7 @@ use strandline_engine as engine;
 use strandline_engine::{GroupId, Index};
 use strandline_node as node;
 use strandline_node::{GroupHandle, Node, NodeId, Refusal, Waiter};
+use strandline_replication::cluster::ClusterMap;
 use strandline_replication::group::{DelayReport, TimeUncertainty};
 
 use super::format::Reply;
@@ -23,8 +24,8 @@ use crate::{Error, Leadership, Result};
 /// The Raft node below a store. Most methods stand for those of [`GroupHandle`]. A cluster test
 /// replaces the node by a simulated one.
 pub(crate) trait Host: Send + Sync {
-    /// Returns the node and its group, for what a cluster test does not simulate: the map of the
-    /// cluster, its administration, and requests to single peers.
+    /// Returns the node and its group, for what a cluster test does not simulate: the administration
+    /// of the cluster, and the nodes' watch over each other.
     fn real(&self) -> Option<&RealHost>;
     /// Returns the id of the node.
     fn id(&self) -> NodeId;
@@ -33,6 +34,22 @@ pub(crate) trait Host: Send + Sync {
     }
     fn is_witness(&self) -> bool {
         false
+    }
+    /// Returns the map of the cluster, if this node has one.
+    fn map(&self) -> Option<Arc<ClusterMap>> {
+        None
+    }
+    /// Returns whether this node leads, and knows that `node` has no replica of the group.
+    fn has_left(&self, _node: NodeId) -> bool {
+        false
+    }
+    /// Fetches some entries after `after`, up to `last`, from a node that still has them.
+    fn fetch_old_entries(
+        &self,
+        _after: Index,
+        _last: Index,
+    ) -> Wait<'static, Result<Vec<Vec<u8>>>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
     }
     fn engine(&self) -> &engine::Engine;
     fn now_ms(&self) -> u64;
@@ -218,6 +235,23 @@ impl Host for RealHost {
 
     fn is_witness(&self) -> bool {
         self.group.is_witness()
+    }
+
+    fn map(&self) -> Option<Arc<ClusterMap>> {
+        self.node.map()
+    }
+
+    fn has_left(&self, node: NodeId) -> bool {
+        let status = self.group.status();
+        status.is_leader
+            && status.cluster.is_some_and(|own| own.replica.membership.on_node(node).is_none())
+            && self.map().is_some_and(|map| !map.hosts(self.group.id(), node))
+    }
+
+    fn fetch_old_entries(&self, after: Index, last: Index) -> Wait<'static, Result<Vec<Vec<u8>>>> {
+        let node = self.node.clone();
+        let group = self.group.id();
+        Box::pin(async move { Ok(node.fetch_old_entries(group, after, last).await?) })
     }
 
     fn archiver(

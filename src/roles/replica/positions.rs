@@ -94,9 +94,8 @@ impl ReplicaPositions {
     }
 
     pub(super) fn shift(&self) -> u64 {
-        let in_map = self.host.real().and_then(|host| {
-            let map = host.node().map()?;
-            Some(map.groups.get(&host.group().id())?.recovery.as_ref()?.seed.generation())
+        let in_map = self.host.map().and_then(|map| {
+            Some(map.groups.get(&self.host.group_id())?.recovery.as_ref()?.seed.generation())
         });
         let number = match in_map {
             Some(number) => self.recovery_number.fetch_max(number, Ordering::Relaxed).max(number),

@@ -17,7 +17,7 @@ use strandline_node::{NodeId, Refusal};
 use strandline_replication::group::Delay;
 
 use super::format::{Body, INTERNAL, SKIPPED_SLOTS, decode_request, is_request, skipped_key};
-use super::host::{Host, RealHost};
+use super::host::Host;
 use super::proof::{self, Proof};
 use super::{ReplicatedLog, preparation, window};
 use crate::commit::command::{Command, MachineSlot};
@@ -257,17 +257,12 @@ impl Role for ReplicatedLog {
     fn fetch_retained(&self, after: Index, last: Index) -> Wait<'static, Result<Vec<Vec<u8>>>> {
         let engine = self.host().engine();
         let is_retained = after.0 >= engine.applied().0.saturating_sub(engine.retained_entries());
-        let Some(host) =
-            self.host().real().filter(|_| is_retained && engine.retained_entries() > 0)
-        else {
+        if !is_retained || engine.retained_entries() == 0 {
             return Box::pin(std::future::ready(Ok(Vec::new())));
-        };
+        }
 
         // The state says which of the entries had an effect, so it must include them.
-        let last = last.min(engine.applied());
-        let node = host.node().clone();
-        let group = host.group().id();
-        Box::pin(async move { Ok(node.fetch_old_entries(group, after, last).await?) })
+        self.host().fetch_old_entries(after, last.min(engine.applied()))
     }
 
     fn listen(&self, _: &Listeners) -> Wait<'_> {
@@ -284,10 +279,8 @@ impl Role for ReplicatedLog {
     }
 
     fn identity(&self, _: &Engine) -> u64 {
-        let of_host = |host: &RealHost| {
-            Some(host.node().map()?.cluster.0 ^ host.group().id().0.reverse_bits())
-        };
-        self.host().real().and_then(of_host).unwrap_or(1)
+        let host = self.host();
+        host.map().map_or(1, |map| map.cluster.0 ^ host.group_id().0.reverse_bits())
     }
 
     /// Programs store the result, so the formula must never change.
@@ -329,8 +322,11 @@ impl Role for ReplicatedLog {
     }
 
     fn is_only_writer(&self) -> bool {
-        let map = self.host().real().and_then(|host| host.node().map());
-        map.is_some_and(|map| map.nodes.len() == 1)
+        self.host().map().is_some_and(|map| map.nodes.len() == 1)
+    }
+
+    fn has_remote_commits(&self) -> bool {
+        true
     }
 
     fn node_id(&self) -> u64 {
@@ -339,12 +335,7 @@ impl Role for ReplicatedLog {
 
     /// Only the leader decides this, because a follower may not know of a new member yet.
     fn has_left(&self, node: u64) -> bool {
-        let Some(host) = self.host().real() else { return false };
-        let node = NodeId(node);
-        let status = host.group().status();
-        status.is_leader
-            && status.cluster.is_some_and(|own| own.replica.membership.on_node(node).is_none())
-            && host.node().map().is_some_and(|map| !map.hosts(host.group().id(), node))
+        self.host().has_left(NodeId(node))
     }
 
     fn group(&self) -> Option<GroupId> {

@@ -61,7 +61,7 @@ pub(crate) fn start(writer: &Arc<Writer>, is_resting: Arc<AtomicBool>) -> Result
     let job = writer.runtime().upkeep(JobClass::Commit, slice)?;
     let view = writer.engine().view();
     let has_work = !expiring_keyspaces(&view).is_empty() || !abandoned::list(&view).is_empty();
-    if has_work || writer.role().is_replicated() {
+    if has_work || writer.role().has_remote_commits() {
         job.wake();
     }
     Ok(job)
@@ -82,7 +82,7 @@ fn run(writer: &Writer, is_resting: &AtomicBool) -> Next {
         Next::After(INTERVAL)
     };
     if orphans::step(writer) {
-        return if writer.role().is_replicated() { Next::After(PAUSE) } else { Next::Now };
+        return if writer.role().finishes_in_background() { Next::After(PAUSE) } else { Next::Now };
     }
 
     // A commit may find the flag clear just before it is set here. One more run follows at the
@@ -99,7 +99,7 @@ fn run(writer: &Writer, is_resting: &AtomicBool) -> Next {
 /// Returns for how long only a commit can give the job work. A replica's commits come from other
 /// nodes too, and do not wake the job.
 fn time_without_work(writer: &Writer) -> Option<Duration> {
-    if !writer.role().is_local() || writer.orphans().waiting() > 0 {
+    if writer.role().has_remote_commits() || writer.orphans().waiting() > 0 {
         return None;
     }
     let applied = writer.engine().applied();
