@@ -131,10 +131,6 @@ fn a_disk_that_ignores_fsync_loses_a_write_in_a_few_steps() {
 #[cfg(debug_assertions)]
 #[test]
 fn every_canary_that_the_public_api_can_reach_is_caught() {
-    use strandline_disk::canary;
-
-    /// A canary that is missed needs a new kind of step rather than more seeds.
-    const SEEDS: u64 = 5000;
     /// Each canary, with the seed at which the search starts. That seed has caught it before, which
     /// keeps this test short. If a change to the store moves it, copy the new one from the output.
     const CANARIES: &[(&str, u64)] = &[
@@ -163,10 +159,6 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         ("engine/rename-not-in-manifest", 5),
         ("engine/swap-half-applied", 8),
         ("library/renewed-key-purged", 2),
-        ("library/queue-hides-errors", 0),
-        ("library/expiry-sleeps-for-ever", 0),
-        ("library/backups-end-at-a-failure", 0),
-        ("library/monitor-misses-critical-problems", 0),
         ("wal/erasure-recycles-segments", 0),
         ("wal/erasure-keeps-stale-tails", 29),
         ("engine/erasure-skips-compaction", 0),
@@ -176,10 +168,31 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         ("library/erasure-keeps-expired-keys", 3),
         ("library/erasure-ignores-retained-commits", 14),
     ];
+    assert_caught(CANARIES);
+}
+
+#[cfg(debug_assertions)]
+#[test]
+fn the_canary_of_each_background_job_is_caught() {
+    assert_caught(&[
+        ("library/queue-hides-errors", 0),
+        ("library/expiry-sleeps-for-ever", 0),
+        ("library/backups-end-at-a-failure", 0),
+        ("library/monitor-misses-critical-problems", 0),
+    ]);
+}
+
+/// Takes the name of each canary, and the seed at which the search for it starts.
+#[cfg(debug_assertions)]
+fn assert_caught(canaries: &[(&str, u64)]) {
+    use strandline_disk::canary;
+
+    /// A canary that is missed needs a new kind of step rather than more seeds.
+    const SEEDS: u64 = 5000;
 
     let _turn = take_turn();
     let failure_of = |seed| run(&Program::from_seed(seed).without_windows_rules(), TIMEOUT).1;
-    for &(name, first) in CANARIES {
+    for &(name, first) in canaries {
         canary::switch_on(name);
         let found = (first..first + SEEDS).find_map(|seed| Some((seed, failure_of(seed)?)));
         canary::switch_off();
