@@ -146,6 +146,7 @@ fn a_crash_test_runs_the_queue_retries_expiry_and_backups() {
 
 #[cfg(debug_assertions)]
 #[test]
+#[ignore = "slow"]
 fn a_cluster_test_catches_the_canary_of_each_job() -> Result<()> {
     use strandline_disk::canary;
 

@@ -71,9 +71,8 @@ pub struct TestDisk {
     disk: Arc<SimulatedDisk>,
     jobs: Arc<Stepped>,
     fault: Option<Fault>,
-    /// Whether scheduled backups go to this disk, in place of their target.
-    #[cfg_attr(not(feature = "backup"), expect(dead_code))]
-    moves_targets: bool,
+    /// Whether it runs a case of a crash test, and so a program that does not know of the test.
+    is_of_case: bool,
     opened: Arc<Mutex<Opened>>,
 }
 
@@ -103,11 +102,11 @@ impl TestDisk {
     #[doc(hidden)]
     pub fn with_schedule(disk: Arc<SimulatedDisk>, seed: u64) -> Self {
         let jobs = Stepped::new(Arc::clone(&disk), seed);
-        Self { disk, jobs, fault: None, moves_targets: false, opened: Arc::default() }
+        Self { disk, jobs, fault: None, is_of_case: false, opened: Arc::default() }
     }
 
     fn of_case(disk: Arc<SimulatedDisk>, fault: Option<Fault>) -> Self {
-        Self { fault, moves_targets: true, ..Self::new(disk) }
+        Self { fault, is_of_case: true, ..Self::new(disk) }
     }
 
     /// Opens the store at `path` on this disk with the default options, from any thread.
@@ -143,7 +142,7 @@ impl TestDisk {
         }
 
         #[cfg(feature = "backup")]
-        if let Some(plan) = options.backups.as_mut().filter(|_| self.moves_targets) {
+        if let Some(plan) = options.backups.as_mut().filter(|_| self.is_of_case) {
             let dir = crate::api::test_scope::dir_of_target(&plan.target);
             plan.target = plan.target.moved_to(self.mount(), &dir);
         }
@@ -186,6 +185,9 @@ impl TestDisk {
         self.jobs.pass(by);
         self.jobs.run_all();
 
+        // The call of another thread, or a future that nobody polls, waits while the clock jumps.
+        let waits = [ProblemKind::RequestsFailing, ProblemKind::DiskSlow];
+        let excused = if self.is_of_case { &waits[..] } else { &[] };
         let is_hit = || self.disk.counters().faults > faults || self.disk.is_down();
         for (had_failed, applied, db) in &stores {
             if *had_failed && by >= BLAME_WITHIN && failure_of(db).is_err() {
@@ -195,7 +197,7 @@ impl TestDisk {
             // A volume that has a size may be full. The check itself can meet a fault.
             let is_sound = self.disk.volume("/".as_ref()).is_none() && db.corruption().is_empty();
             if by >= RECOVERS_WITHIN && is_sound && !is_hit() {
-                let verdict = check_recovery(db, *applied);
+                let verdict = check_recovery(db, *applied, excused);
                 assert_kept(verdict.or_else(|reason| is_hit().then_some(()).ok_or(reason)));
             }
         }
@@ -257,13 +259,13 @@ fn failure_of(db: &Db) -> Result<()> {
 
 /// Checks a store that has had the time to recover, and had `applied` its log this far before.
 #[cfg_attr(not(feature = "backup"), expect(unused_variables))]
-fn check_recovery(db: &Db, applied: strandline_engine::Index) -> Verdict {
+fn check_recovery(db: &Db, applied: strandline_engine::Index, excused: &[ProblemKind]) -> Verdict {
     failure_of(db).map_err(|error| format!("it does not resume: {error}"))?;
     // The last few milliseconds may have passed in the jobs' own I/O.
     check_expiry(db, db.store().now_ms().saturating_sub(1000))?;
     #[cfg(feature = "backup")]
     invariants::check_archive(db, applied)?;
-    check_sound(db, &[])
+    check_sound(db, excused)
 }
 
 fn assert_kept(verdict: Verdict) {

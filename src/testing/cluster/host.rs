@@ -349,7 +349,7 @@ impl Host for SimulatedHost {
 
     fn explain(&self, refusal: Refusal) -> Error {
         let refusal = if refusal == INJECTED_REFUSAL { Refusal::NoQuorum } else { refusal };
-        strandline_node::Error::from(refusal).into()
+        strandline_node::Error::from(self.delays().diagnose(refusal)).into()
     }
 
     fn observe_outcome(&self, sequence: u64, outcome: &Result<Reply>) {

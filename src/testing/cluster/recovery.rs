@@ -91,8 +91,9 @@ pub(super) fn check(world: &mut World) -> CheckResult {
     let last = lock(&world.state.run.audit).last_index();
     settle(world, |id, db| {
         failing_since(id).map_or(Ok(()), |_| Err("its requests keep failing".to_owned()))?;
-        // The clocks of the nodes run at different rates, so they are never sound.
-        check_sound(db, &[ProblemKind::ClockWrong])?;
+        // The clocks of the nodes run at different rates, so they are never sound. Whether a node
+        // can run commands is up to the program.
+        check_sound(db, &[ProblemKind::ClockWrong, ProblemKind::NodeImpaired])?;
         check_archive(db, last)
     })
 }
