@@ -154,7 +154,7 @@ fn a_cluster_test_catches_the_canary_of_each_job() -> Result<()> {
     for (name, symptom) in [
         ("library/queue-reorders-writes", "has overtaken another"),
         ("library/expiry-sleeps-for-ever", "is never deleted"),
-        ("library/backups-end-at-a-failure", "backup"),
+        ("library/no-node-takes-the-backups", "backup"),
         ("library/monitor-misses-critical-problems", "does not name the cause"),
     ] {
         let options = with_backups()?;

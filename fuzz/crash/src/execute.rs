@@ -655,7 +655,7 @@ impl Runner<'_> {
         self.record_commits(db, None, self.machine.run_jobs(duration))
     }
 
-    /// Fails a write, keeps the disk broken for a while, and expects the store to resume by itself.
+    /// Fails a write, keeps the disks broken for a while, and expects the store to resume by itself.
     fn outage(&mut self, db: Db) -> Result {
         if self.machine.is_corrupt() || self.setup.ignores_fsync {
             return Ok(());
@@ -668,6 +668,7 @@ impl Runner<'_> {
         let db = self.db.clone().expect("a store without corruption opens");
 
         self.machine.fail_syncs(0, u64::MAX);
+        self.machine.set_target_failing(true);
         let value = Filler { len: 8, seed: self.model.current().position };
         let write = Write { keyspace: DEFAULT, edit: Edit::Put(b"outage".into(), value) };
         let mut batch = db.batch();

@@ -175,10 +175,10 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
 #[test]
 fn the_canary_of_each_background_job_is_caught() {
     assert_caught(&[
-        ("library/queue-hides-errors", 0),
-        ("library/expiry-sleeps-for-ever", 0),
-        ("library/backups-end-at-a-failure", 0),
-        ("library/monitor-misses-critical-problems", 0),
+        ("library/queue-hides-errors", 1),
+        ("library/expiry-sleeps-for-ever", 1),
+        ("library/backups-end-at-a-failure", 1),
+        ("library/monitor-misses-critical-problems", 1),
     ]);
 }
 

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, Weak};
 use strandline_backup::Archiver;
 use strandline_backup::schedule::Status;
 use strandline_disk::sync::lock;
-use strandline_disk::{Disk, runtime};
+use strandline_disk::{Disk, canary, runtime};
 use strandline_node::backup::Reporters;
 use strandline_node::platform::clock::Instant;
 use strandline_node::{GroupId, NodeId};
@@ -105,6 +105,7 @@ pub(super) fn review(state: &mut State, writer: &Writer) -> bool {
     let now = Instant::from_std(runtime::now());
     let candidates = host.backup_candidates();
     let rank = candidates.iter().position(|id| *id == host.id());
+    let rank = rank.filter(|_| !canary!("library/no-node-takes-the-backups"));
 
     let is_due =
         rank.is_some_and(|rank| duty.reporters.is_due(&candidates[..rank], duty.since, now));
