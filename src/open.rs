@@ -5,17 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use strandline_disk::{Disk, RealDisk, SimulatedDisk, SyncMethod};
-use strandline_engine::Engine;
+use strandline_engine::Index;
+use strandline_engine::monitoring::log_recovery;
 
 use crate::roles::local::journal::PageCache;
 use crate::roles::local::{self, Local};
 use crate::roles::reader;
+#[cfg(feature = "replicated")]
+use crate::roles::replica::ReplicatedLog;
 use crate::state::directory::check_exists;
-use crate::store::Store;
+use crate::store::{Lifecycle, Store};
 #[cfg(feature = "backup")]
 use crate::upkeep::backups::Backups;
+use crate::upkeep::cleaning::purge;
 use crate::writer::Writer;
-use crate::writer::role::Role;
 use crate::{Db, Error, Options, Result};
 
 impl Db {
@@ -58,7 +61,20 @@ impl Db {
         page_cache: impl FnOnce(&Path) -> PageCache,
     ) -> Result<Db> {
         let (engine, journal) = local::recover(Arc::clone(&disk), path, options, page_cache)?;
-        let db = Db::open_as(Local::new(journal), engine, disk, path, options)?;
+        let _entered = options.runtime.enter();
+        let mut writer = Writer::new(engine, Local::new(journal), options);
+        writer.sync_periodically(options.sync_interval)?;
+        let writer = Arc::new(writer.in_dir(&disk, path, options)?);
+
+        let engine = writer.engine();
+        tracing::error_span!("store", dir = %path.display()).in_scope(|| log_recovery(engine));
+        let last = Index(engine.log().last().0);
+        let recovered = (!engine.recovery().closed).then(|| writer.positions().of(last));
+
+        // The job that deletes expired keys repeats this after an error.
+        let _ = purge::follow_clock(&writer);
+        let store = Store::writing(&writer, Lifecycle::new(), disk, path, options)?;
+        let db = Db::of(Arc::new(store.resuming(recovered)?));
 
         #[cfg(feature = "backup")]
         if let Some(plan) = options.backups.clone() {
@@ -71,19 +87,25 @@ impl Db {
 
     pub(crate) fn open_reader(disk: Arc<dyn Disk>, path: &Path, options: &Options) -> Result<Db> {
         let writer = reader::open(&disk, path, options)?;
-        Ok(Db::of(Arc::new(Store::new(writer, disk, path, options)?)))
+        let _entered = options.runtime.enter();
+        Ok(Db::of(Arc::new(Store::reading(writer, disk, path, options)?)))
     }
 
-    /// Opens a store on an engine that has been recovered for `role`.
-    pub(crate) fn open_as(
-        role: Arc<dyn Role>,
-        engine: Engine,
+    /// Opens the store of a replica, whose engine its host has recovered.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn open_replica(
+        replica: ReplicatedLog,
+        lifecycle: Lifecycle,
         disk: Arc<dyn Disk>,
         path: &Path,
         options: &Options,
     ) -> Result<Db> {
-        let writer = Writer::new(engine, role, options)?.in_dir(&disk, path, options)?;
-        Ok(Db::of(Arc::new(Store::new(writer, disk, path, options)?)))
+        let _entered = options.runtime.enter();
+        let writer = Writer::new(replica.host().engine().clone(), Arc::new(replica), options);
+        let writer = Arc::new(writer.in_dir(&disk, path, options)?);
+        let store = Store::writing(&writer, lifecycle, disk, path, options)?;
+        store.monitor().watch_continuously();
+        Ok(Db::of(Arc::new(store)))
     }
 }
 

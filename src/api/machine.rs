@@ -205,20 +205,16 @@ impl Db {
         }
         writer.machine().register(Box::new(move |command, context| {
             #[cfg(feature = "simulation")]
-            if store.replica().is_some_and(|replica| replica.host().discards_run()) {
+            if store.lifecycle().observer().is_some_and(|host| host.discards_run()) {
                 run(&*machine, &store, command, context.clone());
             }
             run(&*machine, &store, command, context)
         }))?;
 
-        // This node may have been passed over as the leader for its earlier machine, or for none.
-        #[cfg(feature = "replicated")]
-        if let Some(replica) = writer.role().replica() {
-            replica.handler().health.reset(M::VERSION);
-            #[cfg(feature = "simulation")]
-            replica
-                .host()
-                .observe_machine(|reply| value::decode::<M::Reply>(reply).err().map(message));
+        writer.role().note_machine(M::VERSION);
+        #[cfg(feature = "simulation")]
+        if let Some(host) = self.store().lifecycle().observer() {
+            host.observe_machine(|reply| value::decode::<M::Reply>(reply).err().map(message));
         }
 
         let registration = Arc::new(Registration(Arc::clone(self.store())));
@@ -354,17 +350,18 @@ fn run<M: Machine>(
 
     // A cluster test records the command's reads, to check them when its result is applied.
     #[cfg(feature = "simulation")]
-    if let Some(replica) = store.replica().filter(|replica| replica.host().observes_runs())
+    if let Some(host) = store.lifecycle().observer()
         && let Ok(proof) = tx.prove_reads()
     {
         let detail = reply.clone().unwrap_or_else(|failure| encode_failure(&failure));
-        replica.host().observe_run(command, detail, proof);
+        host.observe_run(command, detail, proof);
     }
 
     let (result, obstacle) = conclude(tx, reply);
     #[cfg(feature = "simulation")]
-    if let (Some(replica), Some(Obstacle::Outdated(error))) = (store.replica(), &obstacle) {
-        replica.host().observe_outdated(error);
+    if let (Some(host), Some(Obstacle::Outdated(error))) = (store.lifecycle().observer(), &obstacle)
+    {
+        host.observe_outdated(error);
     }
     Some(CommandResult { result, obstacle, took_ms: store.now_ms().saturating_sub(began_ms) })
 }

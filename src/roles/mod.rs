@@ -29,8 +29,4 @@ impl dyn Role {
     pub(crate) fn is_local(&self) -> bool {
         self.local().is_some()
     }
-
-    pub(crate) fn is_replicated(&self) -> bool {
-        !self.is_local() && !(self as &dyn Any).is::<reader::Reader>()
-    }
 }

@@ -108,46 +108,55 @@ struct Jobs {
 }
 
 impl Store {
-    pub(crate) fn new(
+    /// Returns a store that only reads, and has no background jobs.
+    pub(crate) fn reading(
         writer: Writer,
         disk: Arc<dyn Disk>,
         dir: &Path,
         options: &Options,
     ) -> Result<Self> {
-        let _entered = options.runtime.enter();
         let writer = Arc::new(writer);
-        let role = writer.role();
-        let has_crashed = role.is_local() && !writer.engine().recovery().closed;
-        let last = engine::Index(writer.engine().log().last().0);
+        let mut store = Self::new(&writer, Lifecycle::new(), disk, dir, options)?;
+        store.writer = Current::Replaceable(Arc::new(writer.into()));
+        Ok(store)
+    }
 
-        let lifecycle = Arc::new(Lifecycle::new());
-        #[cfg(feature = "simulation")]
-        let lifecycle = role.replica().and_then(Lifecycle::in_cluster_test).unwrap_or(lifecycle);
+    /// Returns a store that can be written, and starts the jobs that all such stores have.
+    pub(crate) fn writing(
+        writer: &Arc<Writer>,
+        lifecycle: Lifecycle,
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: &Options,
+    ) -> Result<Self> {
+        let mut store = Self::new(writer, lifecycle, disk, dir, options)?;
+        let purger = purge::start(writer, Arc::clone(&store.is_purger_resting))?;
+        let queue = Arc::new(Queue::new(Arc::clone(writer)));
+        store.jobs = Some(Jobs { queue, purger, resumer: None });
+        Ok(store)
+    }
 
-        let identity = role.identity(writer.engine());
-        let recovered = has_crashed.then(|| writer.positions().of(last));
+    /// Makes a store that writes to its own WAL resume after a disk error. `recovered` is its last
+    /// position, if it had not been closed.
+    pub(crate) fn resuming(mut self, recovered: Option<Position>) -> Result<Self> {
+        let resumer = engine::Resumer::start(&self.writer_unchecked())?;
+        self.jobs.as_mut().expect("the store can be written").resumer = Some(resumer);
+        self.recovered = recovered;
+        Ok(self)
+    }
 
-        let monitor = Monitor::new(&writer, &disk, dir, options)?;
-        let is_purger_resting = Arc::default();
-        let start_jobs = || -> Result<Jobs> {
-            // A replica has no leader yet, so it leaves this to the job. That also retries it.
-            if role.is_local() {
-                let _ = purge::follow_clock(&writer);
-            }
-            let purger = purge::start(&writer, Arc::clone(&is_purger_resting))?;
-            let resumer = role.is_local().then(|| engine::Resumer::start(&writer)).transpose()?;
-            Ok(Jobs { queue: Arc::new(Queue::new(Arc::clone(&writer))), purger, resumer })
-        };
-        let jobs = (!options.is_read_only).then(start_jobs).transpose()?;
-
+    fn new(
+        writer: &Arc<Writer>,
+        lifecycle: Lifecycle,
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: &Options,
+    ) -> Result<Self> {
         Ok(Self {
-            monitor,
-            writer: match jobs {
-                Some(_) => Current::Fixed(writer),
-                None => Current::Replaceable(Arc::new(writer.into())),
-            },
-            jobs,
-            lifecycle,
+            monitor: Monitor::new(writer, &disk, dir, options)?,
+            writer: Current::Fixed(Arc::clone(writer)),
+            jobs: None,
+            lifecycle: Arc::new(lifecycle),
             losses: Arc::default(),
             cold_reads: Arc::new(ColdReads::new(options.runtime.clone())),
             durability: options.durability,
@@ -155,13 +164,13 @@ impl Store {
             dir: dir.into(),
             runtime: options.runtime.clone(),
             is_purging: AtomicBool::new(false),
-            is_purger_resting,
+            is_purger_resting: Arc::default(),
             retries: async_channel::bounded(RETRY_THREADS_MAX),
             clock: ClockWatch::default(),
             erasure_turn: Mutex::default(),
             feeds: Feeds::default(),
-            recovered,
-            identity,
+            recovered: None,
+            identity: writer.role().identity(writer.engine()),
         })
     }
 
@@ -191,19 +200,19 @@ impl Store {
         self.lifecycle.check().map(|()| self.writer_unchecked())
     }
 
+    /// Returns the writer, unless the store may replace it.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn lasting_writer(&self) -> Option<&Writer> {
+        let Current::Fixed(writer) = &self.writer else { return None };
+        Some(writer)
+    }
+
     /// Returns the writer even if the store is closed.
     pub(crate) fn writer_unchecked(&self) -> Cow<'_, Arc<Writer>> {
         match &self.writer {
             Current::Fixed(writer) => Cow::Borrowed(writer),
             Current::Replaceable(writer) => Cow::Owned(Arc::clone(&lock(writer))),
         }
-    }
-
-    /// Returns this node's replica, if the store is replicated. This works on a closed store too.
-    #[cfg(feature = "replicated")]
-    pub(crate) fn replica(&self) -> Option<&crate::roles::replica::ReplicatedLog> {
-        let Current::Fixed(writer) = &self.writer else { return None };
-        writer.role().replica()
     }
 
     /// Returns this node's engine, under the same condition as [`writer`](Self::writer).
@@ -511,14 +520,8 @@ impl Store {
         }
     }
 
-    /// Fails if the directory of a local store was removed or replaced. The WAL looks for that only
-    /// at intervals, so it may have acknowledged the last writes nevertheless.
     pub(crate) fn check_directory(&self) -> Result<()> {
-        let path = engine::log_dir(&self.dir);
-        if !self.writer_unchecked().role().is_local() || self.disk.exists(&path)? {
-            return Ok(());
-        }
-        Err(strandline_wal::Error::Vanished { path }.into())
+        self.writer_unchecked().role().check_directory(&*self.disk, &self.dir)
     }
 }
 
@@ -548,10 +551,13 @@ pub(crate) struct Lifecycle {
 
 #[cfg(feature = "simulation")]
 impl Lifecycle {
-    /// Returns a lifecycle that shows each call to the host of `replica`, if that is simulated.
-    fn in_cluster_test(replica: &crate::roles::replica::ReplicatedLog) -> Option<Arc<Self>> {
-        let host = Arc::clone(&replica.proposer().host);
-        host.real().is_none().then(|| Arc::new(Self { simulated_host: Some(host), ..Self::new() }))
+    /// Returns a lifecycle that shows each call to the simulated host of a cluster test.
+    pub(crate) fn observed_by(host: Arc<dyn crate::roles::replica::host::Host>) -> Self {
+        Self { simulated_host: Some(host), ..Self::new() }
+    }
+
+    pub(crate) fn observer(&self) -> Option<&dyn crate::roles::replica::host::Host> {
+        self.simulated_host.as_deref()
     }
 
     /// The destructors of a process that has crashed still run, and must not be held up.

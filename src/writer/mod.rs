@@ -157,27 +157,15 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn new(
-        engine: engine::Engine,
-        role: Arc<dyn Role>,
-        options: &Options,
-    ) -> Result<Self> {
+    pub(crate) fn new(engine: engine::Engine, role: Arc<dyn Role>, options: &Options) -> Self {
         // The parts that are built here take their runtime from the thread.
         let _entered = options.runtime.enter();
         let listeners = Listeners::default();
-        let start_sync = || {
-            PeriodicSync::new(
-                options.runtime.clone(),
-                engine.log().clone(),
-                options.sync_interval,
-                listeners.event(),
-            )
-        };
         let (key_locks, machine) = role.key_locks_and_machine();
 
-        Ok(Self {
+        Self {
             runtime: options.runtime.clone(),
-            periodic_sync: role.is_local().then(start_sync).transpose()?,
+            periodic_sync: None,
             epochs: Arc::default(),
             clock: Clock::new(options.runtime.clone(), Arc::clone(&role), Arc::clone(&machine)),
             role,
@@ -192,7 +180,15 @@ impl Writer {
             temporaries: Temporaries::default(),
             listeners,
             sweep: Mutex::default(),
-        })
+        }
+    }
+
+    /// Syncs the WAL at this interval while it has writes that no caller syncs.
+    pub(crate) fn sync_periodically(&mut self, interval: std::time::Duration) -> Result<()> {
+        let log = self.engine.log().clone();
+        let sync = PeriodicSync::new(self.runtime.clone(), log, interval, self.listeners.event())?;
+        self.periodic_sync = Some(sync);
+        Ok(())
     }
 
     /// Fails if a handle is stale in `view`, or without one in the latest state of this node.

@@ -416,7 +416,33 @@ pub(crate) trait Role: Any + Send + Sync {
         None
     }
 
+    /// Returns whether this node has only a log, and can neither read nor propose.
+    fn is_witness(&self) -> bool {
+        false
+    }
+
+    /// Learns that the program has registered a machine with this version.
+    #[cfg(feature = "typed")]
+    fn note_machine(&self, _version: u32) {}
+
+    // Erasure.
+
+    /// Erases the copies of writes that the role keeps outside the engine.
+    fn erase_copies(&self, _engine: &Engine) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns a step to repeat until it returns `true`. It deletes the replies that are stored now.
+    fn release_replies(&self) -> Result<Box<dyn Fn() -> Result<bool> + '_>> {
+        Ok(Box::new(|| Ok(true)))
+    }
+
     // Closing.
+
+    /// Fails if the store's directory was removed or replaced, and no other node has its writes.
+    fn check_directory(&self, _disk: &dyn Disk, _dir: &Path) -> Result<()> {
+        Ok(())
+    }
 
     fn close(&self, engine: &Engine) -> Result<()>;
 

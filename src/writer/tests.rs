@@ -14,7 +14,7 @@ fn open() -> Writer {
     let engine = engine::Engine::open_on_disk(disk.clone(), dir, options.engine.clone()).unwrap();
     let journal =
         Journal::recover(disk.clone(), dir, &engine, PageCache::UNKNOWN, &options.runtime).unwrap();
-    Writer::new(engine, Local::new(journal), &options).unwrap()
+    Writer::new(engine, Local::new(journal), &options)
 }
 
 fn reads(set: ReadSet, (snapshot, sequence): (Layered, u64)) -> Reads {

@@ -446,7 +446,7 @@ fn commit_tables(
     ranges: &engine::Batch,
     write: LastWrite,
 ) -> Result<Position> {
-    assert!(!db.store().writer()?.role().is_replicated(), "other replicas would lack these tables");
+    assert!(db.store().writer()?.role().is_local(), "other replicas would lack these tables");
     let entry = tables.finish(ranges)?;
     let mut committing = Committing { tables: Some(tables), write: None };
     write

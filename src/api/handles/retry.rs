@@ -209,7 +209,10 @@ fn retry<T, E: From<Error>>(
     for _ in 0..OPTIMISTIC_RETRIES_MAX {
         let failed = runtime.now();
         let is_short = failed.saturating_duration_since(began) < SPIN_MAX;
-        if !writer.role().is_local() || last.durability == Durability::Disk || !is_short {
+        if writer.role().finishes_in_background()
+            || last.durability == Durability::Disk
+            || !is_short
+        {
             break;
         }
         runtime.spin_until(|| runtime.since(failed) >= OPTIMISTIC_PAUSE);

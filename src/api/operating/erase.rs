@@ -79,7 +79,7 @@ impl<'a> Call<'a> {
     }
 
     fn erase(&self) -> Result<()> {
-        if !self.is_witness() {
+        if !self.writer.role().is_witness() {
             self.delete_dead_rows()?;
         }
 
@@ -99,9 +99,7 @@ impl<'a> Call<'a> {
         // The tables come first. A replica that is behind has time to catch up meanwhile, and
         // otherwise gets a snapshot of clean tables.
         erasure.rewrite_tables(&self.cancel)?;
-        if let Some(local) = self.writer.role().local() {
-            local.journal().erase(self.engine)?;
-        }
+        self.writer.role().erase_copies(self.engine)?;
         let log_holder = self.erase_log(&erasure, last)?;
         self.wait_for(|| Ok(erasure.remove_tables()?.map(table_holder).map(Error::NotErased)))?;
         self.check_other_files()?;
@@ -163,15 +161,10 @@ impl<'a> Call<'a> {
             Ok(remains.then_some(Error::NotErased(Holder::Ingestion)))
         })?;
 
-        #[cfg(feature = "replicated")]
-        if let Some(replica) = self.writer.role().replica() {
-            let sessions = replica.proposer().stored_replies()?;
-            self.wait_for(|| {
-                let is_done = replica.proposer().release_replies(&sessions)?;
-                Ok((!is_done).then(|| unavailable("the stored replies could not be deleted")))
-            })?;
-        }
-        Ok(())
+        let release = self.writer.role().release_replies()?;
+        self.wait_for(|| {
+            Ok((!release()?).then(|| unavailable("the stored replies could not be deleted")))
+        })
     }
 
     /// Erases the WAL as far as its readers allow. Returns the one that needs a deleted value among
@@ -184,7 +177,8 @@ impl<'a> Call<'a> {
         // An archiver may catch up soon, but retention ends only with more commits.
         let end = Index(log.old_ends().last().map_or(0, |end| end.0));
         // A witness serves no change feed.
-        let goal = if self.is_witness() { end } else { end.min(erasure.last_unretained()) };
+        let goal =
+            if self.writer.role().is_witness() { end } else { end.min(erasure.last_unretained()) };
         let goal = self.wait_for_feeds(erasure, goal)?;
         let trimmed = self.wait_for(|| {
             erasure.trim_log(goal);
@@ -193,7 +187,7 @@ impl<'a> Call<'a> {
         if !matches!(trimmed, Err(Error::NotErased(_))) {
             trimmed?;
         }
-        if self.is_witness() && !is_trimmed_through(goal) {
+        if self.writer.role().is_witness() && !is_trimmed_through(goal) {
             return Ok(Some(Holder::Replica));
         }
         let holder = if is_trimmed_through(goal) {
@@ -264,7 +258,8 @@ impl<'a> Call<'a> {
             EntryKind::KEYSPACE => self.ingestion_has_deleted(entry.command),
             EntryKind::FRAGMENT => Ok(true),
             #[cfg(feature = "replicated")]
-            _ if self.writer.role().is_replicated() => self.request_has_deleted(entry),
+            _ => self.request_has_deleted(entry),
+            #[cfg(not(feature = "replicated"))]
             _ => Ok(false),
         }
     }
@@ -395,15 +390,6 @@ impl<'a> Call<'a> {
 
     fn group(&self) -> GroupId {
         self.writer.role().group().unwrap_or(GroupId::FIRST)
-    }
-
-    /// A witness has only a log, and cannot read or propose.
-    fn is_witness(&self) -> bool {
-        #[cfg(feature = "replicated")]
-        if let Some(replica) = self.store.replica() {
-            return replica.host().is_witness();
-        }
-        false
     }
 }
 

@@ -79,6 +79,13 @@ impl std::fmt::Debug for Group {
     }
 }
 
+impl Store {
+    /// Returns this node's replica, if the store is replicated. This works on a closed store too.
+    pub(crate) fn replica(&self) -> Option<&ReplicatedLog> {
+        self.lasting_writer()?.role().replica()
+    }
+}
+
 impl Db {
     /// Returns the group of a replicated store, or `None` if the store is local. Needs the feature
     /// `replicated`.

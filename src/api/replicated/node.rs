@@ -189,11 +189,10 @@ impl Node {
             _ => node.named_group(name, group_options, handler),
         }?;
         let id = group.id();
-        let engine = group.engine().clone();
         let host = Arc::new(RealHost::new(node.clone(), group, owns_node));
         let replica = ReplicatedLog::start(Proposer::new(host, timeout), shared)?;
 
-        let db = Db::open_as(Arc::new(replica), engine, disk, node.dir(), options)?;
+        let db = Db::open_replica(replica, Lifecycle::new(), disk, node.dir(), options)?;
         self.0.preparations.add(&node, id, db.store().writer()?.ingestion_space());
         lock(&self.0.stores).insert(id, Arc::downgrade(db.store()));
         self.keep_backups(&node, options)?;

@@ -63,6 +63,7 @@ impl Local {
         })
     }
 
+    #[cfg(test)]
     pub(crate) fn journal(&self) -> &Journal {
         &self.journal
     }
@@ -231,6 +232,20 @@ impl Role for Local {
 
     fn is_only_writer(&self) -> bool {
         true
+    }
+
+    fn erase_copies(&self, engine: &Engine) -> Result<()> {
+        self.journal.erase(engine)
+    }
+
+    /// The WAL looks for that only at intervals, so it may have acknowledged the last writes.
+    fn check_directory(&self, disk: &dyn Disk, dir: &Path) -> Result<()> {
+        let path = engine::log_dir(dir);
+        if disk.exists(&path)? {
+            Ok(())
+        } else {
+            Err(strandline_wal::Error::Vanished { path }.into())
+        }
     }
 
     fn close(&self, engine: &Engine) -> Result<()> {

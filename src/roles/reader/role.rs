@@ -47,7 +47,7 @@ impl Reader {
     }
 
     pub(super) fn writer(self: &Arc<Self>, engine: Engine) -> Result<Writer> {
-        let writer = Writer::new(engine, Arc::clone(self) as _, &self.options)?;
+        let writer = Writer::new(engine, Arc::clone(self) as _, &self.options);
         writer.in_dir(&self.disk, &self.dir, &self.options)
     }
 

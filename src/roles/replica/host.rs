@@ -138,12 +138,6 @@ pub(crate) trait Host: Send + Sync {
     #[cfg(feature = "simulation")]
     fn observe_machine(&self, _check_reply: CheckReply) {}
 
-    /// Returns whether [`observe_run`](Self::observe_run) is worth the proof that it needs.
-    #[cfg(feature = "simulation")]
-    fn observes_runs(&self) -> bool {
-        false
-    }
-
     /// Shows a cluster test a run of a command: the detail of its reply, and the proof of its reads.
     #[cfg(feature = "simulation")]
     fn observe_run(&self, _command: &[u8], _detail: Vec<u8>, _proof: Vec<u8>) {}

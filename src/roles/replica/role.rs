@@ -342,6 +342,20 @@ impl Role for ReplicatedLog {
         Some(self.host().group_id())
     }
 
+    fn is_witness(&self) -> bool {
+        self.host().is_witness()
+    }
+
+    fn note_machine(&self, version: u32) {
+        // This node may have been passed over as the leader for its earlier machine, or for none.
+        self.handler.health.reset(version);
+    }
+
+    fn release_replies(&self) -> Result<Box<dyn Fn() -> Result<bool> + '_>> {
+        let sessions = self.proposer.stored_replies()?;
+        Ok(Box::new(move || self.proposer.release_replies(&sessions)))
+    }
+
     fn close(&self, _: &Engine) -> Result<()> {
         self.stop()
     }

@@ -387,10 +387,6 @@ impl Host for SimulatedHost {
         lock(&self.run.audit).record_outdated(self.process, error);
     }
 
-    fn observes_runs(&self) -> bool {
-        true
-    }
-
     fn observe_run(&self, command: &[u8], detail: Vec<u8>, proof: Vec<u8>) {
         let term = lock(&self.leadership).term;
         lock(&self.run.audit).record_run(term, command, detail, proof);

@@ -41,6 +41,7 @@ use crate::commit::lock;
 use crate::roles::replica::ReplicatedLog;
 use crate::roles::replica::handler::{HandlerState, RequestHandler};
 use crate::roles::replica::proposer::Proposer;
+use crate::store::Lifecycle;
 use crate::testing::Stop;
 use crate::types::error::panic_message;
 use crate::upkeep::backups::cluster::NodeBackups;
@@ -530,8 +531,8 @@ fn open_store(
     let mut options = world.state.run.program.options.clone();
     options.runtime = runtime;
 
-    let engine = process.engine().clone();
-    let db = Db::open_as(Arc::new(log), engine, node.disk.mount(), Path::new(DIR), &options);
+    let lifecycle = Lifecycle::observed_by(host.clone());
+    let db = Db::open_replica(log, lifecycle, node.disk.mount(), Path::new(DIR), &options);
     (db.expect("a simulated job always starts"), host, proposer)
 }
 

@@ -31,7 +31,6 @@ use strandline_disk::pool::{JobClass, Next};
 use strandline_disk::runtime::Job;
 use strandline_disk::sync::lock;
 use strandline_engine::Index;
-use strandline_engine::monitoring::log_recovery;
 
 use self::commits::{Commits, Timer};
 use self::examiner::Examiner;
@@ -57,6 +56,7 @@ struct Shared {
     dir: PathBuf,
     /// Whether the job is certain to run at least twice more.
     is_awake: AtomicBool,
+    never_rests: AtomicBool,
     commits: Commits,
     examiner: Mutex<Examiner>,
     /// The problems that have been logged, and whose end has not.
@@ -80,18 +80,13 @@ impl Monitor {
         dir: &Path,
         options: &Options,
     ) -> Result<Self> {
-        // A replica has logged its recovery already.
-        if writer.role().is_local() {
-            let span = tracing::error_span!("store", dir = %dir.display());
-            span.in_scope(|| log_recovery(writer.engine()));
-        }
-
         let has_job = !options.is_read_only;
         let sync_interval = has_job.then_some(options.sync_interval);
         let shared = Arc::new(Shared {
             writer: Arc::downgrade(writer),
             dir: dir.into(),
             is_awake: AtomicBool::new(!has_job),
+            never_rests: AtomicBool::new(false),
             commits: Commits::new(options.runtime.clone()),
             examiner: Mutex::new(Examiner::new(Arc::clone(disk), dir, sync_interval)),
             logged: Mutex::default(),
@@ -103,11 +98,14 @@ impl Monitor {
         let mut seen = Seen::default();
         let job =
             has_job.then(|| options.runtime.upkeep(JobClass::Commit, move || own.tick(&mut seen)));
-        let monitor = Self { shared, job: job.transpose()?.map(Arc::new), forks: fork::count() };
-        if writer.role().is_replicated() {
-            monitor.wake();
-        }
-        Ok(monitor)
+        Ok(Self { shared, job: job.transpose()?.map(Arc::new), forks: fork::count() })
+    }
+
+    /// Keeps the job from resting, for a store whose problems can begin on other nodes.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn watch_continuously(&self) {
+        self.shared.never_rests.store(true, Ordering::Relaxed);
+        self.wake();
     }
 
     pub(crate) fn commits(&self) -> &Commits {
@@ -230,7 +228,7 @@ impl Shared {
         let applied = engine.applied();
         let is_active = std::mem::replace(&mut seen.applied, applied) != applied
             || engine.log().last().0 > engine.durable().0
-            || writer.role().is_replicated();
+            || self.never_rests.load(Ordering::Relaxed);
         #[cfg(feature = "backup")]
         let is_active = is_active | self.backups.get().is_some_and(|all| all.review(&writer));
 

@@ -61,7 +61,7 @@ fn open_queue(group: &Group, process: &Process) -> Arc<Queue> {
 
     let log = ReplicatedLog::new(Arc::clone(&process.0), Arc::clone(&group.log.handler));
     let writer = Writer::new(group.log.db.clone(), Arc::new(log), &Options::default());
-    Arc::new(Queue::new(Arc::new(writer.unwrap())))
+    Arc::new(Queue::new(Arc::new(writer)))
 }
 
 #[test]

@@ -399,7 +399,7 @@ fn a_guessed_time_neither_deletes_a_key_early_nor_shortens_its_life() {
     let process = group.start_process(1);
     let log = super::ReplicatedLog::new(Arc::clone(&process.0), Arc::clone(&group.log.handler));
     let replicated = Arc::new(log);
-    let writer = Writer::new(group.log.db.clone(), replicated, &Default::default()).unwrap();
+    let writer = Writer::new(group.log.db.clone(), replicated, &Default::default());
     let log = writer.role().replica().unwrap();
     let extend = |seconds| log.time_to_live(Duration::from_secs(seconds)).map(|ttl| ttl.as_secs());
     assert_eq!((writer.clock().confirmed_ms(), extend(5).unwrap()), (HOUR_MS, 5));
