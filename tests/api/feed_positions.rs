@@ -123,7 +123,34 @@ fn a_forced_recovery_uses_no_position_again() {
 
     replicated::restore(&target, cluster.dir(5), &Point::Index(positions[1].0)).unwrap();
     let restored = Node::open(cluster.dir(5), Cluster::new(1).options(1)).unwrap();
-    assert_eq!(keys(store(&restored, "default").iter()), "a b kept");
+    let db = store(&restored, "default");
+    assert_eq!(keys(db.iter()), "a b kept");
+    db.changes(positions[1]).unwrap();
+}
+
+/// Regression: the restored directory could not be opened.
+#[test]
+fn a_cluster_is_restored_to_the_middle_of_a_large_commit() {
+    let [old, new] = [Cluster::new(1), Cluster::unfounded(1)];
+    let target = Target::open(old.dir(0).to_str().unwrap()).unwrap();
+    let db = old.open(1);
+    db.put("kept", "").unwrap();
+    let mut archiver = db.archiver(&target).unwrap();
+    archiver.backup(&Progress::default()).unwrap();
+    let mut batch = db.batch();
+    batch.put(&db, "large", vec![7; 3 << 20]).unwrap();
+    let large = batch.commit().unwrap();
+    archiver.archive_log().unwrap();
+    drop(archiver);
+    db.close().unwrap();
+
+    let last_fragment = Position(large.0 - 1);
+    replicated::restore(&target, new.dir(1), &Point::Index(last_fragment.0)).unwrap();
+    let db = new.open(1);
+    db.put("new", "").unwrap();
+    assert_eq!(keys(db.iter()), "kept new");
+    assert!(matches!(db.changes(large), Err(Error::ChangesTrimmed { .. })));
+    assert_eq!(drain(db.changes(last_fragment).unwrap()).len(), 1);
 }
 
 /// Makes `count` commits, and returns their positions.

@@ -131,8 +131,9 @@ pub fn restore_with(
         _ => Err(backup.of_another_program(EMBEDDED)),
     };
     let close = |db: &Engine, restored: &Restored| {
-        Epochs::of_copy(restored.index, restored.position).save(&*disk, &dir, db.log().id())?;
-        db.reset_log(Index(restored.index.0 + 1))?;
+        // The restore may have added an entry of its own after `restored.index`.
+        Epochs::of_copy(db.applied(), restored.position).save(&*disk, &dir, db.log().id())?;
+        db.reset_log(Index(db.applied().0 + 1))?;
         db.close()
     };
     let restored = restore.group_then(&archive, point, options, machine, progress, close)?;

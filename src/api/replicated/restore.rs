@@ -110,14 +110,9 @@ pub fn restore_with(
             Ok(Some(replaying(Box::new(handler))))
         };
         let close = |db: &Engine, restored: &Restored| {
-            // With an epoch in its state, which ends with them, the new cluster begins another at
-            // its first election.
-            let mut state = db.machine_state();
-            if lock(&replayed.epochs).is_empty() && restored.index > Index(0) {
-                state.extend(Epochs::of_copy(restored.index, restored.position).encode());
-            }
-            db.reset_log(Index(restored.index.0 + 1))?;
-            db.close_with_machine_state(state)
+            let epochs = Epochs::clone(&lock(&replayed.epochs));
+            db.reset_log(Index(db.applied().0 + 1))?;
+            db.close_with_machine_state(state_of_copy(db, &epochs, restored))
         };
         let options = EngineOptions::default();
         match restore.group_then(archive, point, options, machine, progress, close) {
@@ -143,6 +138,21 @@ pub fn restore_with(
     // Until this last step the directory is marked as unfinished, so a crash cannot leave a cluster
     // that opens with only some of its stores.
     restore.finish(Some(&layout.encode())).map(|()| RestoredCluster { stores, missing })
+}
+
+/// Returns the machine state of `db` with one epoch in place of the `replayed` ones, at its end.
+/// The new cluster then begins another at its first election.
+///
+/// The replayed epochs lack the shift of a recovery. They would also give the position of a lost
+/// commit to the entry with which a restore discards the fragments of an incomplete one.
+fn state_of_copy(db: &Engine, replayed: &Epochs, restored: &Restored) -> Vec<u8> {
+    let encode = |epochs: &Epochs| if epochs.is_empty() { Vec::new() } else { epochs.encode() };
+    let state = db.machine_state();
+    let rest = state.strip_suffix(&encode(replayed)[..]).expect("the state ends with its epochs");
+
+    // If the epochs in the archive are damaged, the restore knows only the index.
+    let position = restored.position.max(replayed.position(restored.index));
+    [rest, &encode(&Epochs::of_copy(db.applied(), position))[..]].concat()
 }
 
 /// Translates the position of a store that a recovery has rebuilt, in an archive of release 0.1.
