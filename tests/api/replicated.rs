@@ -448,7 +448,11 @@ fn a_restored_cluster_refuses_the_positions_of_the_commits_that_it_has_lost() {
     let saved = db.position();
     db.close().unwrap();
 
-    replicated::restore(&target, new.dir(1), &Point::Latest).unwrap();
+    let restored = replicated::restore(&target, new.dir(1), &Point::Latest).unwrap();
+    // This would be the position of the same entry after a recovery in release 0.1.
+    let unknown = Point::Index(restored[0].index.0 + (1 << 32));
+    assert!(replicated::restore(&target, new.dir(0), &unknown).is_err());
+
     let hosts = [1, 2].map(|id| Node::open(new.dir(id), new.options(id)).unwrap());
     for db in &hosts.each_ref().map(|host| store(host, "default")) {
         assert!(db.contains_key("kept").unwrap());

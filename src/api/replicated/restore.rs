@@ -172,7 +172,12 @@ fn without_shift(archives: &[Archive], point: &Point) -> Result<Point> {
         return Ok(point.clone());
     }
     let index = first + position.wrapping_sub(first) % SHIFT_STEP;
-    Ok(if index <= last { Point::Index(index) } else { point.clone() })
+    let backup = catalog.backups.iter().rfind(|backup| backup.index().0 <= index);
+    let Some(backup) = backup.filter(|_| index <= last) else { return Ok(point.clone()) };
+
+    // If the archive knows the position of that entry, the wanted one is of another commit.
+    let has_no_epoch = archive.position_at(backup, Index(index))? == index;
+    Ok(if has_no_epoch { Point::Index(index) } else { point.clone() })
 }
 
 /// Returns whether the first backup in `archive` was never completed, or came after `point`.
