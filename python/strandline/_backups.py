@@ -23,8 +23,7 @@ class Backup:
     """The id of the store. It is 1, unless a node has several."""
     time: float
     position: int
-    """The position of its last commit, which `restore` accepts as `at`, and at which a change feed can continue.
-    After `Db.recover`, it lacks the jump that the store's positions have made, so only `restore` accepts it."""
+    """The position of its last commit, which `restore` accepts as `at`, and at which a change feed can continue."""
     table_bytes: int
     """The size of its tables, including those that it shares with other backups."""
     archived_position: int
