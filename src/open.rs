@@ -53,7 +53,7 @@ impl Db {
     }
 
     /// Opens a local store for writing. `page_cache` is called once the directory exists. Its
-    /// result lets recovery tell a killed process from a power cut (see `store::journal`).
+    /// result lets recovery tell a killed process from a power cut (see `local::journal`).
     pub(crate) fn open_on(
         disk: Arc<dyn Disk>,
         path: &Path,

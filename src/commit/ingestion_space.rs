@@ -11,8 +11,8 @@
 //!
 //! A reservation ends when its staging keyspace has been ingested or dropped.
 //!
-//! `bulk::ingest` takes these steps at its commit. It reaches the other replicas through
-//! `replicated_log::preparation`.
+//! `api::bulk::ingest` takes these steps at its commit. It reaches the other replicas through
+//! `roles::replica::preparation`.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -106,8 +106,8 @@ impl Options {
     }
 
     /// Sets the bytes per second at which the store verifies its files in the background; see
-    /// [`Db::corruption`]. The stores of a process share this rate. The default is 1 MiB, and 0
-    /// turns scrubbing off.
+    /// [`Db::corruption`](crate::Db::corruption). The stores of a process share this rate. The
+    /// default is 1 MiB, and 0 turns scrubbing off.
     pub fn scrub_rate(mut self, bytes_per_second: u64) -> Self {
         self.engine.scrub_bytes_per_second = bytes_per_second;
         self
@@ -139,9 +139,10 @@ impl Options {
         self
     }
 
-    /// Keeps at least the latest `count` commits in the WAL, so that a [change feed](Db::changes)
-    /// can fall that far behind. With the default of 0, commits can be trimmed as soon as they are
-    /// flushed. Retained commits take their own size on disk, and each fsync adds up to 4 KiB.
+    /// Keeps at least the latest `count` commits in the WAL, so that a
+    /// [change feed](crate::Db::changes) can fall that far behind. With the default of 0, commits
+    /// can be trimmed as soon as they are flushed. Retained commits take their own size on disk,
+    /// and each fsync adds up to 4 KiB.
     ///
     /// A replicated store logs a commit of more than 2 MiB as one entry for each MiB. Each entry
     /// counts, and a feed needs all of them. A replica also keeps no more than its
@@ -152,7 +153,8 @@ impl Options {
     }
 
     /// Sets whether [`open`](Self::open) creates a store that does not exist, which is the default.
-    /// Otherwise it fails with [`Error::NotFound`], and creates no directory either.
+    /// Otherwise it fails with [`Error::NotFound`](crate::Error::NotFound), and creates no
+    /// directory either.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -166,16 +168,17 @@ impl Options {
     }
 
     /// Opens an existing store without changing any file, which also works on a read-only file
-    /// system. Writes fail with [`Error::ReadOnly`].
+    /// system. Writes fail with [`Error::ReadOnly`](crate::Error::ReadOnly).
     ///
     /// Any number of readers can share a directory with each other and with its writer. A reader
     /// sees every write that was acknowledged before it was opened, and later ones after
-    /// [`Db::catch_up`]. Until then, the files that it has open keep their space on the disk.
+    /// [`Db::catch_up`](crate::Db::catch_up). Until then, the files that it has open keep their
+    /// space on the disk.
     ///
     /// If a key's time to live has ended since then, the reader first looks in the writer's files
     /// for a renewal. That blocks like `catch_up`, also in an async read, but changes no other
     /// read. If the writer has also changed the key's value, the read fails with
-    /// [`Error::Unavailable`] until you catch up.
+    /// [`Error::Unavailable`](crate::Error::Unavailable) until you catch up.
     ///
     /// A reader holds its tables open, so that it can read them after the writer has removed them.
     /// It uses up to a quarter of the process's file descriptors for that, and at most 8,192. After
@@ -186,17 +189,17 @@ impl Options {
         self
     }
 
-    /// Makes the store keep its own [backups](crate::api::operating::backup) in `target`. Needs the feature
-    /// `backup`.
+    /// Makes the store keep its own [backups](crate::api::operating::backup) in `target`. Needs the
+    /// feature `backup`.
     ///
     /// The store takes a backup every `retention.every`, counted from the newest one in the target.
     /// In between it archives new commits about every 5 seconds, and once more when it closes. Any
     /// moment of the last `retention.keep` intervals can be restored, and older backups are
     /// deleted.
     ///
-    /// If the target fails, the store keeps working, reports that in its [health](Db::health), and
-    /// catches up when the target returns. Closing waits for the target for up to 8 seconds,
-    /// and only logs a failure.
+    /// If the target fails, the store keeps working, reports that in its
+    /// [health](crate::Db::health), and catches up when the target returns. Closing waits for the
+    /// target for up to 8 seconds, and only logs a failure.
     ///
     /// In a cluster, give every node the same arguments. One node at a time uploads, and another
     /// takes over if that one is down or makes no progress, but not if it gets errors from the
@@ -220,9 +223,9 @@ impl Options {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// Opening fails with [`Error::InvalidArgument`] if the interval is less than a second, `keep`
-    /// is 0, or the store is read-only. A [crash test or a cluster test](crate::testing) uses a
-    /// simulated target in place of `target`.
+    /// Opening fails with [`Error::InvalidArgument`](crate::Error::InvalidArgument) if the interval
+    /// is less than a second, `keep` is 0, or the store is read-only. A
+    /// [crash test or a cluster test](crate::testing) uses a simulated target in place of `target`.
     #[cfg(feature = "backup")]
     pub fn backups(
         mut self,
@@ -233,8 +236,8 @@ impl Options {
         self
     }
 
-    /// Makes the store one replica of a [replicated store](crate::api::replicated). Needs the feature
-    /// `replicated`.
+    /// Makes the store one replica of a [replicated store](crate::api::replicated). Needs the
+    /// feature `replicated`.
     ///
     /// Each replica keeps the replies to every node's commands in flight, to answer retries, and up
     /// to about 1 MiB of earlier ones. They are removed when the node closes the store or writes
@@ -246,9 +249,9 @@ impl Options {
     }
 
     /// Opens one replica in a node's directory [read-only](Self::read_only), without the other
-    /// nodes. Use this to read or [copy](Db::checkpoint) the data of a lone survivor. `id` is the
-    /// store's [`Status::id`](crate::api::replicated::Status::id), which is 1 for the store `default`.
-    /// Needs the feature `replicated`.
+    /// nodes. Use this to read or [copy](crate::Db::checkpoint) the data of a lone survivor. `id`
+    /// is the store's [`Status::id`](crate::api::replicated::Status::id), which is 1 for the store
+    /// `default`. Needs the feature `replicated`.
     ///
     /// The data is consistent, but **may be stale**. Its last writes may also be ones that were
     /// never acknowledged, and that the cluster discards. It has no change feed.

@@ -1,10 +1,10 @@
-//! Says whether all is well with a store. `store::monitor` finds the problems.
+//! Says whether all is well with a store. `upkeep::monitor` finds the problems.
 
 use std::fmt;
 
 use crate::Error;
 
-/// The problems of a store, as one node sees them. See [`Db::health`].
+/// The problems of a store, as one node sees them. See [`Db::health`](crate::Db::health).
 ///
 /// It is displayed as one line for each problem, or as `all is well`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub enum ProblemKind {
     Stopped,
     /// An error of the disk has stopped writes.
     StorageFailed,
-    /// A file is [corrupt](Db::corruption).
+    /// A file is [corrupt](crate::Db::corruption).
     Corruption,
     /// The disk has no room for more data.
     DiskFull,

@@ -22,7 +22,7 @@ pub(crate) enum Reach {
     AllNodes,
 }
 
-/// A thread's request in the wait queue of [`KeyLocks`]. Dropping it releases the lock.
+/// A thread's request in the wait queue of `KeyLocks`. Dropping it releases the lock.
 pub(crate) struct KeyLock<'a> {
     writer: &'a Writer,
     id: LockId,
