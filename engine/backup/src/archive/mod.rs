@@ -24,10 +24,10 @@ use crate::format::{
 };
 use crate::{Error, Result, Target};
 
-/// The [program](Source::program) of a store that has no state machine.
+/// The [program](crate::Source::program) of a store that has no state machine.
 pub const EMBEDDED: &str = "embedded";
 
-/// The [program](Source::program) of the library's replicated stores.
+/// The [program](crate::Source::program) of the library's replicated stores.
 pub const REPLICATED: &str = "replicated";
 
 /// The backups and the archived log of one group.
