@@ -406,6 +406,14 @@ fn a_change_that_would_misread_values_is_refused_at_the_opening() {
 }
 
 #[test]
+fn a_set_is_told_from_a_sequence_within_an_option() {
+    let db = fresh();
+    open::<Option<Vec<u32>>>(&db).unwrap().put(0, Some(vec![1_u32, 1])).unwrap();
+    let error = open::<Option<BTreeSet<u32>>>(&db).unwrap_err().to_string();
+    assert!(error.contains("is now `Option<Set<u32>>`"), "{error}");
+}
+
+#[test]
 fn an_old_program_works_beside_a_version_that_removes_one_field_and_adds_another() {
     #[derive(Serialize, Deserialize)]
     struct Next {
@@ -486,6 +494,7 @@ fn a_value_that_its_own_code_rejects_is_refused_also_after_a_good_one() {
     check(|id| Checked { id });
     check(|id| Newtype(Even(id).into()));
     check(|id| vec![(1, Some(Even(id)))]);
+    check(|id| Some(Box::new(Even(id))));
     check(|id| BTreeMap::from([(1, External::Row(Even(id)))]));
     check(|id| Internal::Row(Checked { id }));
     check(|id| Adjacent::Row(Even(id)));

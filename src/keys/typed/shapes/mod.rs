@@ -358,3 +358,24 @@ impl Explorer {
         Err(Stop::Other)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde::Deserialize;
+
+    use super::*;
+
+    /// Each put of any other type is decoded again, or reads the value that it replaces.
+    #[test]
+    fn a_derived_type_has_no_code_of_its_own_within_an_option() {
+        #[derive(Serialize, Deserialize)]
+        enum State {
+            Open,
+            Paid,
+        }
+
+        for found in [describe::<State>(), describe::<Option<State>>()] {
+            assert!(!found.has_own_code && !found.hides_changes(), "{found:?}");
+        }
+    }
+}

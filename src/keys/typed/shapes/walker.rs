@@ -105,7 +105,8 @@ impl<'de> de::Deserializer<'de> for Walker<'_, '_> {
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         let mut parts = self.enter::<V>(Content::Unnamed(Kind::Option, 1), None)?;
         let name = type_name::<V::Value>();
-        parts.rest.owner.name = name.strip_prefix("core::option::Option<").unwrap_or(name);
+        let content = name.strip_prefix("core::option::Option<");
+        parts.rest.owner.name = content.and_then(|rest| rest.strip_suffix('>')).unwrap_or(name);
         visitor.visit_some(parts.rest)
     }
 
