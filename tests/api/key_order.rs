@@ -224,3 +224,25 @@ fn a_range_of_dates_is_right_unless_a_stored_year_has_a_sign() {
     assert!(is_refused(count(NaiveDate::MIN, times[1].date())));
     assert!(is_refused(count(times[1].and_utc(), times[2].and_utc())));
 }
+
+#[test]
+fn a_range_of_dates_is_judged_by_the_state_that_it_reads() {
+    use chrono::NaiveDate;
+
+    let db = Db::temporary().unwrap();
+    let days = db.typed_keyspace::<NaiveDate, ()>("days").unwrap();
+    let day: NaiveDate = "2027-01-10".parse().unwrap();
+    days.put(day, ()).unwrap();
+    let before = db.snapshot();
+
+    let mut tx = db.transaction();
+    tx.put(&days, NaiveDate::MAX, ()).unwrap();
+    assert!(is_refused(tx.range(&days, day..).try_count()));
+    tx.commit().unwrap();
+    assert_eq!(before.range(&days, day..).try_count().unwrap(), 1);
+
+    let during = db.snapshot();
+    days.delete(NaiveDate::MAX).unwrap();
+    assert!(is_refused(during.range(&days, day..).try_count()));
+    assert_eq!(days.range(day..).try_count().unwrap(), 1);
+}

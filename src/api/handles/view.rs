@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::SystemTime;
 
-use strandline_engine::{self as engine, KeyspaceId, PointRead, Read, Wanted};
+use strandline_engine::{self as engine, Direction, KeyspaceId, PointRead, Read, Wanted};
 
 use super::closure;
 use super::scan::Scan;
@@ -137,7 +137,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
     /// Iterates over the pairs in `range`, such as `"a".."n"` or `start..`.
     fn range(&self, range: impl KeyRange<K>) -> Iter<K, V> {
         let view = self.as_view();
-        view.scan(view.keyspace.bounds_of(&range))
+        view.scan(view.bounds_of(&range))
     }
 
     /// Iterates over the pairs whose keys start with `prefix`.
@@ -148,7 +148,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
     /// Returns a [`Cursor`] that is limited to `range`. Pass `..` for all keys.
     fn cursor(&self, range: impl KeyRange<K>) -> Cursor<K, V> {
         let view = self.as_view();
-        Cursor::new(view.start_scan(view.keyspace.bounds_of(&range)))
+        Cursor::new(view.start_scan(view.bounds_of(&range)))
     }
 }
 
@@ -292,7 +292,7 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
 
     /// Like [`range`](Readable::range), but does not block. See [`AsyncIter`].
     pub async fn range_async(self, range: impl KeyRange<K>) -> AsyncIter<K, V> {
-        self.scan_async(self.keyspace.bounds_of(&range)).await
+        self.scan_async(self.bounds_of(&range)).await
     }
 
     /// Like [`prefix`](Readable::prefix), but does not block. See [`AsyncIter`].
@@ -478,6 +478,16 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
             tx.note_error(error);
         }
         decoded.map(Some)
+    }
+
+    /// Encodes `range`, or fails if it could hold the wrong keys of the state that this view reads.
+    fn bounds_of(&self, range: &impl KeyRange<K>) -> Result<Bounds> {
+        Bounds::of(range, &mut |prefix| match self.source {
+            Source::Latest if !closure::is_running_in(self.keyspace.store()) => {
+                self.keyspace.has_prefix(prefix)
+            }
+            _ => self.start_scan(Ok(Bounds::of_prefix(prefix)))?.advance(Direction::Forward),
+        })
     }
 
     fn scan(&self, bounds: Result<Bounds>) -> Iter<K, V> {
