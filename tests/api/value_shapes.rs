@@ -413,6 +413,25 @@ fn a_set_is_told_from_a_sequence_within_an_option() {
     assert!(error.contains("is now `Option<Set<u32>>`"), "{error}");
 }
 
+/// `store-admin load` passes the definition from a dump.
+#[test]
+fn a_definition_with_another_name_for_a_field_is_refused() {
+    let db = fresh();
+    open::<Optional>(&db).unwrap();
+    let dumped = db.definition(&unrecorded(&db)).unwrap();
+
+    for version in types![Base, Alias, Flat<Optional>] {
+        clear(&db);
+        (version.open)(&db).unwrap();
+        db.define_keyspace("values", &dumped).expect(version.name);
+    }
+
+    clear(&db);
+    open::<Camel>(&db).unwrap();
+    let error = db.define_keyspace("values", &dumped).unwrap_err().to_string();
+    assert!(error.contains("has `bannedUntil`, but the new values have `banned_until`"), "{error}");
+}
+
 #[test]
 fn an_old_program_works_beside_a_version_that_removes_one_field_and_adds_another() {
     #[derive(Serialize, Deserialize)]

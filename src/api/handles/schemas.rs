@@ -296,11 +296,16 @@ pub(crate) fn copy(store: &Arc<Store>, from: KeyspaceId, to: KeyspaceId) -> Resu
     update(store, to, |_| Schema::decode(&row).map(Some))
 }
 
-/// Adds the `encoded` schema to that of the keyspace `id`, unless their keys have other shapes.
+/// Adds the `encoded` schema to that of the keyspace `id`, unless their types do not fit.
 pub(crate) fn merge(store: &Arc<Store>, id: KeyspaceId, name: &str, encoded: &[u8]) -> Result<()> {
     let added = Schema::decode(encoded)?;
     let misread = |reason| Error::WrongType { keyspace: name.into(), reason };
-    update(store, id, |row| merged(row, &added, misread))
+    update(store, id, |row| {
+        if let Some(row) = row {
+            Schema::decode(row)?.check_names(&added).map_err(misread)?;
+        }
+        merged(row, &added, misread)
+    })
 }
 
 /// Returns the schema in `row` with what `added` adds to it, unless that is nothing.

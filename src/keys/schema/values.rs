@@ -4,7 +4,7 @@
 //! `.address.street`. A *fact* is a path and a *kind* that some version has had there, such as
 //! `.scores:[u32`. `docs/format/library.md` lists the kinds.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::shape::{Absence, Kind, SET, Shape};
 use super::{ANYWHERE, Schema};
@@ -140,6 +140,30 @@ impl Schema {
         let paths = self.kinds().map(|(path, _)| path);
         let known = paths.chain(self.fields.iter().map(String::as_str)).collect();
         Part::all(shape, vec![String::new()]).iter().try_for_each(|part| part.check(self, &known))
+    }
+
+    /// Fails if a field or variant seems to have another name in `added`. Once both names are
+    /// recorded, a read would take them for those of two fields.
+    pub(crate) fn check_names(&self, added: &Schema) -> Result<(), String> {
+        let own = self.members_beyond(added);
+        for (path, other) in added.members_beyond(self) {
+            if let Some(name) = own.get(path) {
+                return Err(format!(
+                    "`value{path}` has `{name}`, but the new values have `{other}` instead; load \
+                     them into another keyspace, and convert that"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Maps the path of each struct or enum to one of its members that `other` lacks.
+    fn members_beyond(&self, other: &Schema) -> BTreeMap<&str, &str> {
+        let is_named =
+            |kind: &str| plain(kind).ends_with("struct") || plain(kind).ends_with("enum");
+        let lacked = self.kinds().filter(|(path, _)| other.kinds_at(path).next().is_none());
+        let members = lacked.filter_map(|(path, _)| path.rsplit_once('.'));
+        members.filter(|(path, _)| self.kinds_at(path).any(is_named)).collect()
     }
 
     /// Returns whether the type with the schema `own` could lose a part of the recorded values.
