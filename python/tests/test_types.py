@@ -99,6 +99,19 @@ class Keys(Case):
             self.assertRaises(ValueError, db.keyspace, "unknown", keys=RustType(name))
         self.assertNotIn("unknown", db.keyspace_names())
 
+    def test_a_range_may_end_between_two_floats(self) -> None:
+        db = self.open(sync=False)
+        keys = [0.0, 2.0**53, 2.0**53 + 2, 2.0**53 + 4]
+        plain = db.keyspace("plain", keys=float)
+        nested = db.keyspace("nested", keys=tuple[str, float, int])
+        for key in keys:
+            plain[key] = nested["a", key, 0] = b""
+
+        for bound in (2**53, 2**53 + 1, 2**53 + 3, 2**63 - 1):
+            self.assertEqual([key for key, _ in plain.range(0, bound)], [key for key in keys if key < bound])
+            found = [key for key, _ in nested.range(("a", bound, 1))]
+            self.assertEqual(found, [("a", key, 0) for key in keys if key > bound])
+
 
 class Values(Case):
     def test_values_return_after_reopening(self) -> None:

@@ -164,6 +164,37 @@ impl Kind {
         self.append(bound, true, &mut out).map(|()| out)
     }
 
+    /// Like [`bound`](Self::bound), for an end of a half-open range. A number between two floats
+    /// divides the keys as the higher one does, whatever fields follow it.
+    pub(super) fn limit(&self, bound: &Bound<'_, PyAny>) -> Result<Vec<u8>> {
+        let ending_with = |above: f64, mut out: Vec<u8>| -> Result<Vec<u8>> {
+            append::<f64>(above + 0.0, &mut out).map(|()| out)
+        };
+        if let Some(above) = self.float_above(bound)? {
+            return ending_with(above, Vec::new());
+        }
+        if let (Kind::Tuple(kinds), Ok(fields)) = (self, bound.cast::<PyTuple>()) {
+            for (at, (kind, field)) in kinds.iter().zip(fields).enumerate() {
+                if let Some(above) = kind.float_above(&field)? {
+                    return ending_with(above, self.bound(fields.get_slice(0, at).as_any())?);
+                }
+            }
+        }
+        self.bound(bound)
+    }
+
+    /// Returns the next float, if this kind is a float and `number` lies between two.
+    fn float_above(&self, number: &Bound<'_, PyAny>) -> Result<Option<f64>> {
+        if !matches!(self, Kind::Float) || number.is_instance_of::<PyFloat>() {
+            return Ok(None);
+        }
+        let Ok(nearest) = number.extract::<f64>() else { return Ok(None) };
+        if number.gt(nearest)? {
+            return Ok(Some(nearest.next_up()));
+        }
+        Ok(number.lt(nearest)?.then_some(nearest))
+    }
+
     pub(super) fn prefix(&self, prefix: &Bound<'_, PyAny>) -> Result<Vec<u8>> {
         match self {
             Kind::Text => {

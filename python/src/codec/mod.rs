@@ -87,14 +87,18 @@ impl Codec {
         self.keys.as_ref().map_or_else(|| self.key(bound), |kind| Ok(kind.bound(bound)?.into()))
     }
 
+    fn limit<'a>(&self, bound: &'a Bound<'_, PyAny>) -> Result<Cow<'a, [u8]>> {
+        self.keys.as_ref().map_or_else(|| self.key(bound), |kind| Ok(kind.limit(bound)?.into()))
+    }
+
     /// Returns the keys from `start` up to but excluding `end`.
     pub(crate) fn range<'a>(
         &self,
         start: Option<&'a Bound<'_, PyAny>>,
         end: Option<&'a Bound<'_, PyAny>>,
     ) -> Result<Range<'a>> {
-        let start = start.map(|start| self.bound(start)).transpose()?;
-        let end = end.map(|end| self.bound(end)).transpose()?;
+        let start = start.map(|start| self.limit(start)).transpose()?;
+        let end = end.map(|end| self.limit(end)).transpose()?;
         Ok((start.map_or(Unbounded, Included), end.map_or(Unbounded, Excluded)))
     }
 
