@@ -221,8 +221,11 @@ class Values(Case):
     def test_only_an_empty_keyspace_takes_a_new_key_type(self) -> None:
         db = self.open()
         earlier = db.keyspace("users", keys=int, values=JSON)
+        self.assertRaises(ValueError, db.keyspace, "users", values=JSON)
+        self.assertEqual(len(earlier), 0)
+
         db.keyspace("users", keys=str, values=JSON)["ada"] = 1
-        self.assertRaises(strandline.Error, earlier.put, 1, 1)
+        self.assertRaisesRegex(strandline.Error, '"users" was swapped or replaced', earlier.put, 1, 1)
         self.assertRaises(ValueError, db.keyspace, "users", keys=int, values=JSON)
 
     def test_another_codec_reads_and_rewrites_the_same_value_or_fails(self) -> None:

@@ -9,7 +9,8 @@
 //!   nothing was moved into its place. The handle stays with its data.
 //! - If its keyspace has returned to a name, as after a second swap, the names in between do not
 //!   count.
-//! - A handle of a dropped keyspace reports the drop instead.
+//! - A handle of a dropped keyspace reports the drop instead, unless it was dropped to give its
+//!   name a new key type.
 //!
 //! A read checks this in the state that it reads, and a write when it takes its place in the log.
 //! The write of a transaction also checks the handles through which that has read. A node may not
@@ -18,7 +19,7 @@
 
 use strandline_engine::{Engine, Index, KeyspaceId, KeyspaceName, Read, View};
 
-use crate::keys::layout::Layout;
+use crate::keys::layout::{Layout, RESERVED_PREFIX};
 use crate::{Error, Result};
 
 /// The moment at which a handle has found its keyspace. The catalogue knows the name that it had
@@ -75,6 +76,21 @@ impl Binding {
         let mut lost = names.take_while(|had| Some(had.name) != current);
         lost.find(is_replaced).map(|lost| lost.name.into())
     }
+}
+
+/// Returns the error for a use of a keyspace that was dropped.
+pub(crate) fn dropped_error(engine: &Engine, keyspace: KeyspaceId) -> Error {
+    let stored = engine.keyspace_name(keyspace).unwrap_or_default();
+
+    // An empty keyspace that makes way for a new key type gets a hidden name before it is dropped.
+    if stored.starts_with(RESERVED_PREFIX) {
+        let view = engine.view();
+        let names = view.keyspace_names_since(keyspace, Index(0)).into_iter().flatten();
+        if let Some(lost) = names.filter(|had| !had.name.starts_with(RESERVED_PREFIX)).last() {
+            return Error::KeyspaceReplaced { name: lost.name.into() };
+        }
+    }
+    Error::KeyspaceDropped { name: Layout::decode(&stored).name().into() }
 }
 
 fn before(index: Index) -> Index {

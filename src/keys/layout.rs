@@ -279,7 +279,8 @@ impl Layout {
             Some(split_first(names).map_or(names, |(_, values)| values).to_owned())
         };
         let is_alike = values(self).is_some_and(|own| Some(own) == values(wanted));
-        (is_alike && self.expires >= wanted.expires)
+        let forgets_keys = wanted.types.starts_with("Bytes,") && self.types != wanted.types;
+        (is_alike && !forgets_keys && self.expires >= wanted.expires)
             .then(|| Self { expires: self.expires, ..wanted.clone() })
     }
 

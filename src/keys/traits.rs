@@ -61,7 +61,7 @@ pub enum Bytes {}
 /// and wrap a field in a newtype. A renamed variant needs its old name, as `#[serde(rename)]` or
 /// `alias`. For any other change, copy the pairs to a new keyspace, and
 /// [swap](crate::Db::swap_keyspaces) the two. An empty keyspace is instead created again with the
-/// new key type, and its earlier handles fail.
+/// new key type, unless that is [`Bytes`], and its earlier handles fail.
 ///
 /// # Limitations
 ///

@@ -71,13 +71,13 @@ use self::clock::Clock;
 use self::key_lock::{KeyLock, Reach};
 use self::periodic_sync::PeriodicSync;
 use self::role::{Appended, Role};
-use crate::commit::binding::Binding;
+use crate::commit::binding::{Binding, dropped_error};
 use crate::commit::command::MachineSlot;
 use crate::commit::history::{History, ReadSet, Snapshots, Watch, WriteSet};
 use crate::commit::ingestion_space::IngestionSpace;
 use crate::commit::key_locks::{Claim, KeyLocks, TIME_LIMIT_MIN};
 use crate::commit::{Action, OnConflict, Reads, Write, command_of, lock};
-use crate::keys::layout::{Deadline, Layout};
+use crate::keys::layout::Deadline;
 use crate::keys::overlay::{Layered, Overlay};
 use crate::state::listeners::Listeners;
 use crate::state::positions::Positions;
@@ -333,8 +333,7 @@ impl Writer {
         if keyspace == KeyspaceId::DEFAULT || self.engine.has_keyspace(keyspace) {
             return Ok(());
         }
-        let name = self.engine.keyspace_name(keyspace).unwrap_or_default();
-        Err(Error::KeyspaceDropped { name: Layout::decode(&name).name().into() })
+        Err(dropped_error(&self.engine, keyspace))
     }
 
     /// Sleeps for as long as the engine's backpressure demands for `write`.

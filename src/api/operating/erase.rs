@@ -142,7 +142,7 @@ impl<'a> Call<'a> {
                 // A lap that meets a concurrent put leaves some rows behind.
                 self.wait_for(|| {
                     let is_complete = match orphans::run(self.writer, *keyspace, &self.cancel) {
-                        Err(Error::KeyspaceDropped { .. }) => true,
+                        Err(Error::KeyspaceDropped { .. } | Error::KeyspaceReplaced { .. }) => true,
                         lap => lap?,
                     };
                     Ok((!is_complete).then(|| unavailable("deleted keys keep being put again")))

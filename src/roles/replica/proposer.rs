@@ -61,8 +61,8 @@ use super::proof::add_binding;
 use super::sessions::client::{BACKLOG_LEN_MAX, Session, Setback};
 use super::sessions::upkeep::Schedule;
 use super::window::{self, Next, Window};
+use crate::commit::binding::dropped_error;
 use crate::commit::{Action, Write, lock};
-use crate::keys::layout::Layout;
 use crate::writer::role::Proposal;
 use crate::{CommandError, Error, Leadership, Position, Result};
 
@@ -439,9 +439,9 @@ impl Proposer {
             Outcome::Conflict => Error::Conflict,
             Outcome::NoKeyspace => {
                 let id = detail.first_chunk().map(|id| KeyspaceId(u32::from_le_bytes(*id)));
-                let name = id.and_then(|id| self.host.engine().keyspace_name(id));
-                Error::KeyspaceDropped {
-                    name: Layout::decode(&name.unwrap_or_default()).name().into(),
+                match id {
+                    Some(id) => dropped_error(self.host.engine(), id),
+                    None => Error::KeyspaceDropped { name: String::new() },
                 }
             }
             Outcome::Replaced => {

@@ -68,7 +68,12 @@ pub(crate) fn discard(writer: &Writer) -> Result<()> {
     for _mark_then_drop in 0..2 {
         for write in next_writes(writer)? {
             match writer.append(write).and_then(|appended| writer.finish(appended)) {
-                Ok(_) | Err(Error::Conflict | Error::KeyspaceDropped { .. }) => {}
+                Ok(_)
+                | Err(
+                    Error::Conflict
+                    | Error::KeyspaceDropped { .. }
+                    | Error::KeyspaceReplaced { .. },
+                ) => {}
                 Err(error) => return Err(error),
             }
         }

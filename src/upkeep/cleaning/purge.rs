@@ -198,7 +198,7 @@ pub(crate) fn delete_expired(
 
         match appended.and_then(|appended| appended.map(|one| writer.finish(one)).transpose()) {
             Ok(None) if resume_at.is_none() => return Ok(()),
-            Err(Error::KeyspaceDropped { .. }) => return Ok(()),
+            Err(Error::KeyspaceDropped { .. } | Error::KeyspaceReplaced { .. }) => return Ok(()),
             // The background job is deleting the same keys, or one of them was put again.
             Err(Error::Conflict) if conflicts < CONFLICTS_MAX => conflicts += 1,
             outcome => {

@@ -60,7 +60,9 @@ fn only_an_empty_keyspace_takes_a_new_key_type() {
     assert!(matches!(other.keyspace("keys"), Err(Error::WrongType { .. })));
     let new = other.typed_keyspace::<u64, u8>("keys").unwrap();
     new.put_with_ttl(2, 2, crate::PATIENCE).unwrap();
-    old.put(1, 1).unwrap_err();
+    for error in [old.get(1).unwrap_err(), old.put(1, 1).unwrap_err()] {
+        assert!(matches!(&error, Error::KeyspaceReplaced { name } if name == "keys"), "{error}");
+    }
     assert_eq!(new.iter().collect::<Result<Vec<_>, _>>().unwrap(), [(2, 2)]);
     assert_eq!(db.keyspace_names().unwrap(), ["default", "keys"]);
 }
