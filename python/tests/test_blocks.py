@@ -235,6 +235,11 @@ class Local(unittest.TestCase):
         visits.transact(lambda tx: tx.put_without_ttl("ada", tx["ada"] + 1))
         self.assertEqual((visits["ada"], visits.expires_at("ada")), (2, None))
 
+        visits.put("ada", 0, ttl=3600)
+        self.assertRaises(strandline.TtlError, visits.transact, lambda tx: tx.put("ada", tx.pop("ada")))
+        visits.transact(lambda tx: tx.put("ada", len(tx)))
+        self.assertEqual((visits["ada"], visits.expires_at("ada")), (1, None))
+
     def test_a_batch_cannot_be_cleared(self) -> None:
         for batch in (self.db.batch(), self.db.ingest(), aio.Db(self.db).batch()):
             self.assertRaisesRegex(AttributeError, "delete_range", getattr, batch, "clear")

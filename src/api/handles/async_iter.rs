@@ -142,10 +142,12 @@ impl<K: KeyType, V: ValueType> AsyncIter<K, V> {
     /// # Errors
     ///
     /// The first error of the scan.
-    pub async fn try_count(self) -> Result<usize> {
-        let mut keys = self.without_values();
+    pub async fn try_count(mut self) -> Result<usize> {
+        if let Some(Ok(rows)) = &mut self.rows {
+            rows.scan.only_count();
+        }
         let mut count = 0;
-        while poll_fn(|context| keys.poll_decoded(context, |_| Ok(()))).await.transpose()?.is_some()
+        while poll_fn(|context| self.poll_decoded(context, |_| Ok(()))).await.transpose()?.is_some()
         {
             count += 1;
         }

@@ -67,10 +67,12 @@ impl<K: KeyType, V: ValueType> Iter<K, V> {
     /// # Errors
     ///
     /// The first error of the scan, which [`count`](Iterator::count) would count as a key.
-    pub fn try_count(self) -> Result<usize> {
-        let mut keys = self.without_values();
+    pub fn try_count(mut self) -> Result<usize> {
+        if let Some(Ok(scan)) = &mut self.scan {
+            scan.only_count();
+        }
         let mut count = 0;
-        while keys.advance(Direction::Forward).transpose()?.is_some() {
+        while self.advance(Direction::Forward).transpose()?.is_some() {
             count += 1;
         }
         Ok(count)

@@ -108,6 +108,14 @@ impl Scan {
         }
     }
 
+    /// Declares that the program gets neither keys nor values from later steps.
+    pub(super) fn only_count(&mut self) {
+        self.skip_values();
+        if let Some(recorder) = &mut self.recorder {
+            recorder.is_counting = true;
+        }
+    }
+
     /// Moves to the next key that has not expired, and returns whether there is one.
     #[inline(always)]
     pub(super) fn advance(&mut self, direction: Direction) -> Result<bool> {

@@ -423,7 +423,8 @@ impl Transaction {
     ///
     /// # Errors
     ///
-    /// [`Error::WouldRemoveTtl`] if the transaction has read the key, and it has a time to live.
+    /// [`Error::WouldRemoveTtl`] if the transaction has read the key, and it has a time to live,
+    /// or had one until [`delete`](Self::delete). Counting the keys does not read them.
     /// Call [`put_keeping_ttl`](Self::put_keeping_ttl), [`put_with_ttl`](Self::put_with_ttl) or
     /// [`put_without_ttl`](Self::put_without_ttl) then.
     pub fn put<K, V: ValueType>(
@@ -433,23 +434,25 @@ impl Transaction {
         value: impl AsValue<V>,
     ) -> Result<()> {
         let key = key.to_key()?;
-        if keyspace.layout().expires() {
-            self.check_no_ttl_was_read(keyspace, &key)?;
+        if self.was_read_with_deadlines(keyspace, &key)?
+            && self.deadline_of(keyspace, &key)?.is_some()
+        {
+            return Err(Error::WouldRemoveTtl { keyspace: keyspace.name().into() });
         }
         self.write(keyspace, Edit::Put(key, &value.to_value()?, None))
     }
 
-    fn check_no_ttl_was_read<K, V>(&self, keyspace: &Keyspace<K, V>, key: &[u8]) -> Result<()> {
+    #[inline]
+    fn was_read_with_deadlines<K, V>(&self, keyspace: &Keyspace<K, V>, key: &[u8]) -> Result<bool> {
+        if !keyspace.layout().expires() {
+            return Ok(false);
+        }
         let id = keyspace.id_in(self.store())?;
         let row_key = keyspace.layout().row_key(key.into());
-        let was_read = lock(&self.workspace).was_read_with_deadlines(id, &row_key);
-        if was_read && self.deadline_of(keyspace, key)?.is_some() {
-            return Err(Error::WouldRemoveTtl { keyspace: keyspace.name().into() });
-        }
-        Ok(())
+        Ok(lock(&self.workspace).was_read_with_deadlines(id, &row_key))
     }
 
-    /// Reads the deadline of `key`, if it exists and has one.
+    /// Reads the deadline of `key`, if it has one. A key that was read and then deleted keeps it.
     fn deadline_of<K, V>(&self, keyspace: &Keyspace<K, V>, key: &[u8]) -> Result<Option<Deadline>> {
         let id = keyspace.id_in(self.store())?;
         let layout = keyspace.layout();
@@ -458,14 +461,17 @@ impl Transaction {
         }
 
         let row_key = layout.row_key(key.into());
-        let Some(row) = self.row(id, &row_key)? else { return Ok(None) };
+        let Some(row) = self.row(id, &row_key)? else {
+            return Ok(lock(&self.workspace).deleted_deadline(id, &row_key));
+        };
         let live = self.time.live(|| Some(&**self.store()), (id, layout), &row_key, row)?;
         let deadline = live.map(|(deadline, _)| deadline).filter(|own| *own != Deadline::NEVER);
         Ok(deadline.inspect(|deadline| self.record_live(id, &row_key, *deadline)))
     }
 
     /// Sets `key` to `value`, and keeps the time at which it expires, like `KEEPTTL` in Redis. A key
-    /// that does not exist gets no time to live. In an expiring keyspace, this reads the key.
+    /// that does not exist gets no time to live, unless the transaction has read and then deleted
+    /// it. In an expiring keyspace, this reads the key.
     ///
     /// ```
     /// # use strandline::Readable;
@@ -543,7 +549,14 @@ impl Transaction {
 
     /// Deletes `key`.
     pub fn delete<K, V>(&mut self, keyspace: &Keyspace<K, V>, key: impl AsKey<K>) -> Result<()> {
-        self.write(keyspace, Edit::Delete(key.to_key()?))
+        let key = key.to_key()?;
+        if self.was_read_with_deadlines(keyspace, &key)? {
+            let id = keyspace.id_in(self.store())?;
+            let row_key = keyspace.layout().row_key(key.clone());
+            let deadline = self.deadline_of(keyspace, &key)?;
+            lock(&self.workspace).record_deletion(id, &row_key, deadline);
+        }
+        self.write(keyspace, Edit::Delete(key))
     }
 
     /// Deletes all keys in `range`, without reading them.

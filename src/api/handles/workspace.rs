@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use rpds::RedBlackTreeSetSync;
+use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use strandline_engine::{self as engine, Direction, KeyspaceId, Op};
 
 use crate::commit::binding::{Binding, Bindings};
@@ -45,6 +45,7 @@ pub(super) struct Workspace {
     /// expire, so reading them does not set `deadline`.
     pub own_deadlines: OwnDeadlines,
     expiring: ExpiringReads,
+    deleted_deadlines: DeletedDeadlines,
     pub has_bystanders: bool,
     /// In a command, the counter by which the leader tells that it does not hang.
     pub progress: Option<Arc<AtomicU64>>,
@@ -53,6 +54,9 @@ pub(super) struct Workspace {
 }
 
 type OwnDeadlines = RedBlackTreeSetSync<(KeyspaceId, Deadline, Vec<u8>)>;
+
+/// The deadlines of the rows that the transaction has read and then deleted. It may put them back.
+type DeletedDeadlines = RedBlackTreeMapSync<overlay::Key, Deadline>;
 
 /// The reads that have found a row with a deadline. A scan is kept as a range, so that the memory
 /// does not grow with its rows.
@@ -70,6 +74,7 @@ pub(super) struct SavedWrites {
     overlay: Overlay,
     written: usize,
     own_deadlines: OwnDeadlines,
+    deleted_deadlines: DeletedDeadlines,
 }
 
 impl Workspace {
@@ -96,7 +101,12 @@ impl Workspace {
 
     pub(super) fn save(&mut self) -> SavedWrites {
         let overlay = self.writes().clone();
-        SavedWrites { overlay, written: self.written, own_deadlines: self.own_deadlines.clone() }
+        SavedWrites {
+            overlay,
+            written: self.written,
+            own_deadlines: self.own_deadlines.clone(),
+            deleted_deadlines: self.deleted_deadlines.clone(),
+        }
     }
 
     pub(super) fn roll_back(&mut self, saved: SavedWrites) {
@@ -104,6 +114,7 @@ impl Workspace {
         self.unindexed.clear();
         self.written = saved.written;
         self.own_deadlines = saved.own_deadlines;
+        self.deleted_deadlines = saved.deleted_deadlines;
         self.rollbacks.push(saved.written);
     }
 
@@ -160,6 +171,29 @@ impl Workspace {
         {
             self.deadline = Some(deadline);
         }
+    }
+
+    /// Records the deletion of a row that was read, and the deadline that it had, if any.
+    pub(super) fn record_deletion(
+        &mut self,
+        keyspace: KeyspaceId,
+        row_key: &[u8],
+        deadline: Option<Deadline>,
+    ) {
+        let key = overlay::key_of(keyspace, row_key);
+        if let Some(deadline) = deadline {
+            self.deleted_deadlines.insert_mut(key, deadline);
+        } else {
+            self.deleted_deadlines.remove_mut(&key);
+        }
+    }
+
+    pub(super) fn deleted_deadline(
+        &self,
+        keyspace: KeyspaceId,
+        row_key: &[u8],
+    ) -> Option<Deadline> {
+        self.deleted_deadlines.get(&overlay::key_of(keyspace, row_key)).copied()
     }
 
     /// Returns whether the row was part of a read that has found a deadline.
@@ -268,6 +302,8 @@ pub(super) struct ScanRecorder {
     slots: [Option<usize>; 2],
     /// `None` if no write matters to the iterator.
     writes: Option<Writes>,
+    /// Whether the program only learns the number of rows, so that a later put of one is blind.
+    pub is_counting: bool,
 }
 
 /// The uncommitted writes in the range of an iterator, as of its creation.
@@ -294,13 +330,24 @@ impl ScanRecorder {
 
         let writes = overlay.touches(keyspace, bounds).then_some(shown);
         let bounds = bounds.clone();
-        (Self { workspace: shared, keyspace, bounds, slots: [None; 2], writes }, overlay)
+        (
+            Self {
+                workspace: shared,
+                keyspace,
+                bounds,
+                slots: [None; 2],
+                writes,
+                is_counting: false,
+            },
+            overlay,
+        )
     }
 
     /// Records that the last step has found a row before its deadline.
     pub(super) fn record_live(&self, direction: Direction, row_key: &[u8], deadline: Deadline) {
         let mut workspace = lock(&self.workspace);
-        workspace.expiring.grown.extend(self.slots[usize::from(direction == Direction::Forward)]);
+        let slot = self.slots[usize::from(direction == Direction::Forward)];
+        workspace.expiring.grown.extend(slot.filter(|_| !self.is_counting));
         workspace.record_deadline(self.keyspace, row_key, deadline);
     }
 

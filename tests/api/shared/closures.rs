@@ -205,16 +205,19 @@ fn a_put_does_not_remove_a_time_to_live_that_was_read() {
     let mut tx = db.transaction();
     assert_eq!(keys(tx.iter(&seats)), "7");
     assert!(is_refused(tx.put(&seats, "7", "bob")));
+    tx.delete(&seats, "7").unwrap();
+    assert!(is_refused(tx.put(&seats, "7", "bob")));
     tx.put(&seats, "6", "new").unwrap();
     tx.put_keeping_ttl(&seats, "7", "bob").unwrap();
     tx.commit().unwrap();
     assert_eq!(seats.get("7").unwrap().unwrap(), "bob");
     assert_eq!([seats.expires_at("6").unwrap(), seats.expires_at("7").unwrap()], [None, expiry]);
 
-    let removals: [fn(&mut Transaction, &Keyspace) -> Result<()>; 3] = [
+    let removals: [fn(&mut Transaction, &Keyspace) -> Result<()>; 4] = [
         |tx, seats| tx.put(seats, "7", "blind"),
         |tx, seats| tx.get(seats, "7").and_then(|_| tx.put_without_ttl(seats, "7", "")),
-        |tx, seats| tx.get(seats, "7").and(tx.delete(seats, "7")).and(tx.put(seats, "7", "")),
+        |tx, seats| tx.delete(seats, "7").and_then(|()| tx.put(seats, "7", "")),
+        |tx, seats| tx.iter(seats).try_count().and_then(|_| tx.put(seats, "7", "")),
     ];
     for remove in removals {
         seats.put_with_ttl("7", "ada", 100 * PATIENCE).unwrap();
