@@ -73,6 +73,22 @@ fn encode_both<'a, K, T: AsKey<K>>(
             start != end
         });
     }
+
+    // Bounds that ascend within a wrapper show that it hides no `Reverse`.
+    if parts.iter().all(|parts| !parts.is_empty())
+        && let [Some(start), Some(end)] = bounds.each_ref().map(key_of)
+        && start < end
+    {
+        let shared = start.iter().zip(end.iter()).take_while(|(low, high)| low == high).count();
+        let decides = |part: &Unordered| part.is_wrapper && part.bytes.contains(&shared);
+        if let [Some(low), Some(high)] =
+            parts.each_ref().map(|parts| parts.iter().position(decides))
+        {
+            parts[0].remove(low);
+            parts[1].remove(high);
+        }
+    }
+
     for (bound, parts) in bounds.iter_mut().zip(parts) {
         if let Bound::Included(key) | Bound::Excluded(key) = bound {
             order(key, parts, has_prefix)?;
@@ -125,12 +141,18 @@ pub struct Unordered {
     pub(crate) bytes: ops::Range<usize>,
     /// Whether only the years before 0 and after 9999 are out of order.
     pub(crate) is_date: bool,
+    /// Whether it passes on something that is in order, or else the `Reverse` of that.
+    pub(crate) is_wrapper: bool,
 }
 
 impl Unordered {
     fn error(&self) -> Error {
         let cause = if self.is_date {
             "a stored key has a year before 0 or after 9999"
+        } else if self.is_wrapper {
+            "it could hide a `Reverse` (give the range both bounds, which first differ in this \
+             wrapper and ascend there, as in `Id(7)..=Id(u64::MAX)`; or derive `Serialize` without \
+             `transparent` or `into`, which stores the same bytes)"
         } else {
             "its stored form may not sort like it (for a wrapper, derive `Serialize` without \
              `transparent` or `into`, which stores the same bytes)"

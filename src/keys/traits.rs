@@ -53,6 +53,9 @@ pub enum Bytes {}
 /// `SystemTime` and the addresses of `std::net` have ranges. So have the dates and times without a
 /// zone of `chrono` and `jiff`, while no stored year is before 0 or after 9999.
 ///
+/// A wrapper of a number has the ranges whose two bounds first differ in it, and ascend there, such
+/// as `Id(7)..=Id(u64::MAX)`. Such a range holds the numbers between its bounds.
+///
 /// # Changing a key type
 ///
 /// Keys are stored without the names or types of their fields. A keyspace therefore records the

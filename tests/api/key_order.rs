@@ -197,6 +197,25 @@ fn a_wrapper_does_not_hide_a_type_without_order() {
 }
 
 #[test]
+fn a_transparent_wrapper_has_the_ranges_whose_bounds_show_its_direction() {
+    #[derive(PartialEq, Serialize, Deserialize)]
+    #[serde(transparent)]
+    struct Id(u64);
+
+    assert_eq!(count(Id(9), Id(256)).unwrap(), 1);
+    assert_eq!(count((1, Id(9)), (1, Id(10))).unwrap(), 1);
+    assert_eq!(count((Id(9), 2), (Id(10), 1)).unwrap(), 1);
+    assert!(is_refused(count(Id(10), Id(9))));
+    assert!(is_refused(count((1, Id(9)), (2, Id(10)))));
+    assert!(is_refused(count((Id(9), Decimal(1)), (Id(10), Decimal(2)))));
+
+    let db = Db::temporary().unwrap();
+    let ids = db.typed_keyspace::<Id, ()>("ids").unwrap();
+    let error = ids.range(Id(9)..).try_count().unwrap_err().to_string();
+    assert!(error.contains("give the range both bounds"), "{error}");
+}
+
+#[test]
 fn a_range_of_dates_is_right_unless_a_stored_year_has_a_sign() {
     use chrono::{NaiveDate, NaiveDateTime};
 

@@ -5,7 +5,7 @@
 //!
 //! - Rust's own types except paths, and the listed types of other crates.
 //! - A type that serialises its own fields. A transparent wrapper does not, and could hide a
-//!   `Reverse`.
+//!   `Reverse`. The two bounds of a range can still show its direction.
 //! - A type that holds the text that it passes. Text that is formatted on demand sorts by its
 //!   letters: `10:00:00.5Z` precedes `10:00:00Z`, and `10` precedes `9`.
 
@@ -109,6 +109,15 @@ impl Part {
             Form::FormattedText => false,
         }
     }
+
+    /// Returns whether this part, which may not keep the order, can at most reverse it.
+    fn is_wrapper<K: Serialize + DeserializeOwned + 'static>(&self) -> bool {
+        let requesters = &describe::<K>().requesters;
+        matches!(self.form, Form::Fields)
+            && !UNORDERED_FIELDS
+                .iter()
+                .any(|name| *name == self.rust_type || requesters.contains(name))
+    }
 }
 
 /// Paths are compared by their components, so `src/z` precedes `src.bak`.
@@ -122,10 +131,11 @@ pub(super) fn unordered_parts<K: KeyType + Serialize + DeserializeOwned>(
 ) -> Vec<Unordered> {
     let (key, parts) = key_encoder::encode_parts(key).unwrap_or_default();
     let unordered = parts.into_iter().filter(|part| !part.keeps_order::<K>(&key));
-    let list = |Part { rust_type, bytes, .. }| Unordered {
-        rust_type,
-        bytes,
-        is_date: DATES.contains(&rust_type),
+    let list = |part: Part| Unordered {
+        rust_type: part.rust_type,
+        is_date: DATES.contains(&part.rust_type),
+        is_wrapper: part.is_wrapper::<K>(),
+        bytes: part.bytes,
     };
     unordered.map(list).collect()
 }
