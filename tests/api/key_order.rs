@@ -257,6 +257,7 @@ fn a_range_of_dates_is_judged_by_the_state_that_it_reads() {
     let mut tx = db.transaction();
     tx.put(&days, NaiveDate::MAX, ()).unwrap();
     assert!(is_refused(tx.range(&days, day..).try_count()));
+    assert!(is_refused(tx.delete_range(&days, day..)));
     tx.commit().unwrap();
     assert_eq!(before.range(&days, day..).try_count().unwrap(), 1);
 

@@ -134,7 +134,7 @@ impl<K, V> Keyspace<K, V> {
         Bounds::to_delete(range, &mut |prefix| self.has_prefix(prefix))
     }
 
-    pub(super) fn has_prefix(&self, prefix: &[u8]) -> Result<bool> {
+    fn has_prefix(&self, prefix: &[u8]) -> Result<bool> {
         let rows = self.layout.row_bounds(Bounds::of_prefix(prefix)).to_range();
         Ok(self.store.engine()?.view().range(self.id, rows).next().transpose()?.is_some())
     }

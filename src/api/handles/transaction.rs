@@ -565,7 +565,14 @@ impl Transaction {
         keyspace: &Keyspace<K, V>,
         range: impl KeyRange<K>,
     ) -> Result<()> {
-        self.write(keyspace, Edit::DeleteRange(keyspace.bounds_to_delete(&range)?))
+        // A range of dates depends on the years in the keyspace, including those put so far.
+        let bounds = Bounds::to_delete(&range, &mut |prefix| {
+            let id = keyspace.id_in(self.store())?;
+            let raw: Keyspace =
+                Keyspace::new(Arc::clone(self.store()), id, Arc::clone(keyspace.layout()));
+            Ok(self.prefix(&raw, prefix).next().transpose()?.is_some())
+        })?;
+        self.write(keyspace, Edit::DeleteRange(bounds))
     }
 
     fn write<K, V>(&mut self, keyspace: &Keyspace<K, V>, edit: Edit<'_>) -> Result<()> {

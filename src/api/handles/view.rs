@@ -136,8 +136,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
 
     /// Iterates over the pairs in `range`, such as `"a".."n"` or `start..`.
     fn range(&self, range: impl KeyRange<K>) -> Iter<K, V> {
-        let view = self.as_view();
-        view.scan(view.bounds_of(&range))
+        Iter::new(self.as_view().scan_range(&range))
     }
 
     /// Iterates over the pairs whose keys start with `prefix`.
@@ -147,8 +146,7 @@ pub trait Readable<K: KeyType = Bytes, V: ValueType = Bytes> {
 
     /// Returns a [`Cursor`] that is limited to `range`. Pass `..` for all keys.
     fn cursor(&self, range: impl KeyRange<K>) -> Cursor<K, V> {
-        let view = self.as_view();
-        Cursor::new(view.start_scan(view.bounds_of(&range)))
+        Cursor::new(self.as_view().scan_range(&range))
     }
 }
 
@@ -292,7 +290,8 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
 
     /// Like [`range`](Readable::range), but does not block. See [`AsyncIter`].
     pub async fn range_async(self, range: impl KeyRange<K>) -> AsyncIter<K, V> {
-        self.scan_async(self.bounds_of(&range)).await
+        let latest = self.latest_async().await;
+        AsyncIter::new(self.within(&latest).scan_range(&range), self.keyspace.store())
     }
 
     /// Like [`prefix`](Readable::prefix), but does not block. See [`AsyncIter`].
@@ -301,14 +300,19 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
     }
 
     async fn scan_async(self, bounds: Result<Bounds>) -> AsyncIter<K, V> {
+        let latest = if bounds.is_ok() { self.latest_async().await } else { None };
+        AsyncIter::new(self.within(&latest).start_scan(bounds), self.keyspace.store())
+    }
+
+    /// Catches up without blocking, if this view reads the latest state outside of a closure.
+    async fn latest_async(self) -> Joined {
         let store = self.keyspace.store();
-        let scan = match self.source {
-            Source::Latest if bounds.is_ok() && !closure::is_running_in(store) => {
-                Snapshot::new_async(store).await.view(self.keyspace).start_scan(bounds)
+        match self.source {
+            Source::Latest if !closure::is_running_in(store) => {
+                Some(Box::new(Snapshot::new_async(store).await))
             }
-            _ => self.start_scan(bounds),
-        };
-        AsyncIter::new(scan, store)
+            _ => None,
+        }
     }
 
     /// Fetches the row of each of `keys` into `rows`. Returns the time by which they expire.
@@ -480,14 +484,20 @@ impl<'a, K: KeyType, V: ValueType> View<'a, K, V> {
         decoded.map(Some)
     }
 
-    /// Encodes `range`, or fails if it could hold the wrong keys of the state that this view reads.
-    fn bounds_of(&self, range: &impl KeyRange<K>) -> Result<Bounds> {
-        Bounds::of(range, &mut |prefix| match self.source {
-            Source::Latest if !closure::is_running_in(self.keyspace.store()) => {
-                self.keyspace.has_prefix(prefix)
+    /// Starts a scan of `range`, or fails if that could hold the wrong keys of the state it reads.
+    fn scan_range(&self, range: &impl KeyRange<K>) -> Result<Scan> {
+        // The checks and the scan share one state, for which a replica catches up only once.
+        let mut pinned: Joined = None;
+        let bounds = Bounds::of(range, &mut |prefix| {
+            if matches!(self.source, Source::Latest) && pinned.is_none() {
+                let store = self.keyspace.store();
+                let latest = || Box::new(Snapshot::new(Arc::clone(store), store.view()));
+                pinned = Some(self.join().unwrap_or_else(latest));
             }
-            _ => self.start_scan(Ok(Bounds::of_prefix(prefix)))?.advance(Direction::Forward),
-        })
+            let mut scan = self.within(&pinned).start_scan(Ok(Bounds::of_prefix(prefix)))?;
+            scan.advance(Direction::Forward)
+        });
+        self.within(&pinned).start_scan(bounds)
     }
 
     fn scan(&self, bounds: Result<Bounds>) -> Iter<K, V> {

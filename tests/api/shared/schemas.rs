@@ -93,3 +93,19 @@ fn a_handle_from_before_a_new_field_does_not_erase_it() {
     let accounts = db.typed_keyspace::<u8, old::Account>("accounts").unwrap();
     assert!(is_refused(accounts.put(2, old::Account { balance: 2 })));
 }
+
+#[test]
+fn a_range_of_dates_is_judged_by_the_writes_of_other_nodes() {
+    use chrono::NaiveDate;
+
+    let (place, db) = open();
+    let days = db.typed_keyspace::<NaiveDate, ()>("days").unwrap();
+    let other = place.elsewhere(&db).typed_keyspace::<NaiveDate, ()>("days").unwrap();
+    let day: NaiveDate = "2027-01-10".parse().unwrap();
+    for _ in 0..10 {
+        other.put(NaiveDate::MAX, ()).unwrap();
+        assert!(matches!(days.range(day..).try_count(), Err(Error::InvalidArgument(_))));
+        other.delete(NaiveDate::MAX).unwrap();
+        assert_eq!(block_on(async { days.range_async(day..).await.try_count().await }).unwrap(), 0);
+    }
+}
