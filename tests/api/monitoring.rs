@@ -121,7 +121,8 @@ fn a_certificate_that_runs_out_is_reported_until_its_file_is_replaced() {
     let issue = |days_left: u64| {
         let now_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
         let issued_s = now_s - (VALID_DAYS - days_left) * 86_400;
-        strandline_node::transport::tls::make_certificates(dir.path(), "node", &[], issued_s)
+        let holder = strandline_node::transport::tls::Holder::Node(&[]);
+        strandline_node::transport::tls::make_certificates(dir.path(), "node", holder, issued_s)
     };
     issue(13).unwrap();
     let [certificate, key, authority] =
