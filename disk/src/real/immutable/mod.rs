@@ -285,7 +285,7 @@ mod tests {
         // is measured runs once beforehand.
         file.read_at(&mut [0; 4096], 0).unwrap();
         fetched();
-        rustix::fs::fadvise(&*descriptor, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+        rustix::fs::fadvise(&**descriptor, 0, None, rustix::fs::Advice::DontNeed).unwrap();
 
         // The kernel would read ahead from the start of a file.
         let before = fetched();
