@@ -5,8 +5,9 @@
 //! copy has others from its first election on.
 //!
 //! The first epoch begins with a session that asks for it. Sessions do from cluster version 5 on,
-//! because all nodes must agree on the positions, and a node of version 4 keeps no epochs. Every
-//! start of a node opens a session before its first write, so a copy is never continued without one.
+//! because all nodes must agree on the positions, and a node of version 4 keeps no epochs. A
+//! node that learns of version 5 replaces its session before its next write, and every start opens
+//! one, so neither a copy nor its original is continued without an epoch.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};

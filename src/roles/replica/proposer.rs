@@ -122,6 +122,8 @@ struct State {
     /// The writes whose outcome has not been delivered.
     finished: Vec<(Job, Result<Reply>)>,
     session: Session,
+    /// Whether the latest opening of a session has asked for epochs.
+    has_asked_for_epochs: bool,
     window: Window,
     /// Whether the proposer's thread will wake up for the writes that the window holds back.
     has_alarm: bool,
@@ -224,6 +226,7 @@ impl Proposer {
             jobs: VecDeque::new(),
             finished: Vec::new(),
             session: Session::new(host.id(), runtime::random() as u32),
+            has_asked_for_epochs: false,
             window: Window::new(host.window_size(), runtime::now()),
             has_alarm: false,
             upkeep: Schedule::new(runtime::now()),
@@ -296,12 +299,19 @@ impl Proposer {
         state.window.resize(window_size);
         let Some(positions) = self.queue.due_attempt(&mut state) else { return false };
 
+        // A session from before the cluster version was raised would write outside any epoch.
+        let must_ask = !state.has_asked_for_epochs && self.positions.wants_epochs();
+        if must_ask && !state.session.retire() {
+            return false;
+        }
+
         *token += 1;
         let oldest = state.last_finished() + 1;
         let first = oldest + positions.start as u64;
         let mut opening = state.session.begin_opening(*token);
-        if let Some(entry) = opening.as_mut().filter(|_| self.positions.wants_epochs()) {
-            entry.push(WANTS_EPOCHS);
+        if let Some(entry) = &mut opening {
+            state.has_asked_for_epochs = self.positions.wants_epochs();
+            entry.extend(state.has_asked_for_epochs.then_some(WANTS_EPOCHS));
         }
         let mut requests = Vec::new();
         if opening.is_none() {

@@ -195,6 +195,10 @@ fn a_replicated_store_is_opened_and_its_backup_restored() {
             wait_for(|| group.status().unwrap().cluster_version.filter(|version| *version >= 4));
             let version = group.raise_cluster_version().unwrap();
             assert_eq!(group.status().unwrap().cluster_version, Some(version));
+
+            // The session of the writes above is still open.
+            db.put("after the upgrade", "").unwrap();
+            assert!(db.position().0 > 1 << 24, "the first write is in an epoch");
         }
     }
 }

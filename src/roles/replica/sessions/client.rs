@@ -55,6 +55,8 @@ pub(crate) struct Session {
     /// During a backlog, the number of replies after which it lowers the limit.
     backlog_replies: Option<usize>,
     setback: Option<Setback>,
+    /// Whether the attempts in flight must end, so that another session can take over.
+    is_retiring: bool,
 }
 
 #[derive(Debug)]
@@ -94,7 +96,8 @@ impl Session {
     /// Returns the positions that the next attempt may cover. An attempt takes a prefix of this
     /// range.
     pub(crate) fn room(&self) -> Range<usize> {
-        if self.setback.is_some() || self.next.is_none() && !self.attempts.is_empty() {
+        let is_changing = self.next.is_none() || self.is_retiring;
+        if self.setback.is_some() || is_changing && !self.attempts.is_empty() {
             return 0..0;
         }
 
@@ -113,6 +116,17 @@ impl Session {
         self.attempts.len()
     }
 
+    /// Ends this session if no request needs it, so that the next attempt opens another. Otherwise
+    /// it admits no new request, and must be called again before the next attempt. Returns whether
+    /// that attempt can begin at once.
+    pub(crate) fn retire(&mut self) -> bool {
+        self.is_retiring = !self.is_idle();
+        if !self.is_retiring {
+            self.replaced = self.next.take().map_or(self.replaced, |last| last.session);
+        }
+        self.attempts.is_empty()
+    }
+
     /// Starts an attempt with the entry that opens the session, if that is needed. `token` must be
     /// new, and is the sequence number in the tag of the proposal.
     pub(crate) fn begin_opening(&mut self, token: u64) -> Option<Vec<u8>> {
@@ -120,6 +134,7 @@ impl Session {
             return None;
         }
         assert!(self.is_idle(), "no request still needs the previous session");
+        self.is_retiring = false;
 
         self.attempts.push_back(Attempt { token, count: 0, done: None });
         Some(ordered_opening_entry(self.node, self.owner, self.replaced))
@@ -350,6 +365,26 @@ mod tests {
         garbled.replies = garbled.replies.repeat(2);
         assert_eq!(session.finish_attempt(garbled), []);
         assert_eq!(session.give_up(), 2);
+    }
+
+    #[test]
+    fn a_session_retires_only_after_its_requests_have_finished() {
+        let mut session = Session::new(NodeId(1), 7);
+        session.begin_opening(1).unwrap();
+        session.finish_attempt(completion(1, &Ok(Outcome::Done)));
+        drop(session.begin_attempt(2, 1));
+        assert!(!session.retire() && session.room().is_empty());
+
+        // Only the same session recognizes a request that may have been executed.
+        session.finish_attempt(completion(2, &Err(Failure::Unknown)));
+        session.resume();
+        assert!(session.retire());
+        assert_eq!((session.begin_opening(3), session.room()), (None, 0..1));
+        drop(session.begin_attempt(3, 1));
+        assert_eq!(session.finish_attempt(completion(3, &Ok(Outcome::Done))).len(), 1);
+
+        assert!(session.retire());
+        assert_eq!(session.begin_opening(4), Some(ordered_opening_entry(NodeId(1), 7, 0)));
     }
 
     #[test]
