@@ -11,13 +11,15 @@
 //! `number of the recovery * 2^32`. Every node takes that number from the cluster map. The feed
 //! thus refuses all positions from before, also in a cluster that has no epochs.
 
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use strandline_disk::Disk;
 use strandline_engine::{Engine, Entry, EntryHeader, EntryKind, Epochs, Index};
 use strandline_wal::{Lsn, Wal};
 
+use crate::commit::lock;
 use crate::{Position, Result};
 
 /// The shift for each unit of a recovery's number. It is more than the entries that a log retains
@@ -54,29 +56,80 @@ pub(crate) fn load(engine: &Engine, disk: &dyn Disk, dir: &Path) -> Result<Epoch
 }
 
 /// Begins an epoch after the log of the local store in `dir`, which must not have been written
-/// since its recovery.
+/// since its recovery. If the disk is full, the epochs are left in `unsaved`.
 pub(crate) fn begin(
     engine: &Engine,
-    disk: &dyn Disk,
+    disk: &Arc<dyn Disk>,
     dir: &Path,
     time_ms: u64,
     random: u64,
+    unsaved: &UnsavedEpochs,
 ) -> Result<Epochs> {
     let wal = engine.log();
-    let mut epochs = load(engine, disk, dir)?;
+    let mut epochs = load(engine, &**disk, dir)?;
     epochs.begin(Index(wal.last().0 + 1), time_ms, random);
     epochs.forget(Index(wal.first().0 - 1), Epochs::COUNT_MAX);
 
-    match epochs.save(disk, dir, wal.id()) {
+    match epochs.save(&**disk, dir, wal.id()) {
         // A store must open on a full disk, so that its program can delete data.
-        Err(error) if error.is_full() => tracing::warn!(
-            dir = %dir.display(),
-            "the disk is full, so a change feed will not resume at the positions of this run after \
-             a restart"
-        ),
+        Err(error) if error.is_full() => {
+            tracing::warn!(
+                dir = %dir.display(),
+                "the disk is full; if the store stops before there is room, a change feed will not \
+                 resume at the positions of this run"
+            );
+            let (disk, epochs) = (Arc::clone(disk), epochs.clone());
+            *lock(&unsaved.file) = Some(File { disk, dir: dir.into(), log_id: wal.id(), epochs });
+            unsaved.is_pending.store(true, Ordering::Release);
+        }
         saved => saved?,
     }
     Ok(epochs)
+}
+
+/// The epochs that a local store could not save when it opened, because the disk was full.
+#[derive(Default)]
+pub(crate) struct UnsavedEpochs {
+    /// Whether there is a `file`. It spares each write the lock.
+    is_pending: AtomicBool,
+    file: Mutex<Option<File>>,
+}
+
+struct File {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    log_id: u64,
+    epochs: Epochs,
+}
+
+impl UnsavedEpochs {
+    #[inline]
+    pub(crate) fn is_pending(&self) -> bool {
+        self.is_pending.load(Ordering::Acquire)
+    }
+
+    /// Tries to save them. A failure is left to the next call, because a deletion must succeed.
+    #[inline]
+    pub(crate) fn retry(&self) {
+        if self.is_pending() {
+            self.save(false);
+        }
+    }
+
+    /// Tries for the last time, before the directory is unlocked.
+    pub(crate) fn close(&self) {
+        self.save(true);
+    }
+
+    #[cold]
+    fn save(&self, is_last: bool) {
+        let mut file = lock(&self.file);
+        let Some(File { disk, dir, log_id, epochs }) = &*file else { return };
+        if epochs.save(&**disk, dir, *log_id).is_ok() || is_last {
+            *file = None;
+            self.is_pending.store(false, Ordering::Release);
+        }
+    }
 }
 
 /// In a checkpoint or a restored store of release 0.1, the log starts after a gap of at least 2^32
@@ -122,6 +175,28 @@ mod tests {
             copy.put("later", "").unwrap();
             assert!(copy.position().0 > position.0 + 1);
         }
+    }
+
+    #[test]
+    fn the_positions_of_an_opening_on_a_full_disk_are_saved_once_there_is_room() {
+        let disk = SimulatedDisk::new(1);
+        disk.set_survival(Survival::NOTHING);
+        let open = || TestDisk::new(Arc::clone(&disk)).open("/db").unwrap();
+        let db = open();
+        db.put("key", "").unwrap();
+        db.close().unwrap();
+
+        disk.set_full(true);
+        let db = open();
+        disk.set_full(false);
+        db.delete("key").unwrap();
+        let saved = db.position();
+        disk.power_cut();
+        drop(db);
+
+        let db = open();
+        assert_eq!(db.position(), saved);
+        db.changes(saved).unwrap();
     }
 
     #[test]

@@ -229,7 +229,7 @@ impl Writer {
         dir: &Path,
         options: &Options,
     ) -> Result<Self> {
-        self.epochs = self.role.open(&self, &**disk, dir)?.into();
+        self.epochs = self.role.open(&self, disk, dir)?.into();
         let group = self.role.group().unwrap_or(options.engine.group);
         self.clock.remember_in(SeenExpired::new(Arc::clone(disk), &group.dir(dir)));
         Ok(self)

@@ -89,7 +89,7 @@ pub(crate) struct Lapsed<'a> {
 
 pub(crate) trait Role: Any + Send + Sync {
     /// Ends the recovery of the store in `dir`, before any write. Returns the epochs in its files.
-    fn open(&self, writer: &Writer, disk: &dyn Disk, dir: &Path) -> Result<Epochs>;
+    fn open(&self, writer: &Writer, disk: &Arc<dyn Disk>, dir: &Path) -> Result<Epochs>;
 
     // Writing.
 

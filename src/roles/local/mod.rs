@@ -35,7 +35,7 @@ use crate::commit::history::WriteSet;
 use crate::commit::{Action, Reads, Write};
 use crate::state::directory::is_of_node;
 use crate::state::listeners::Listeners;
-use crate::state::positions;
+use crate::state::positions::{self, UnsavedEpochs};
 use crate::writer::role::{Appended, LOCAL_TERM, Role};
 use crate::writer::{Claims, Footprint, Obstacle, Order, Writer, conflict};
 use crate::{Durability, Leadership, Options, Position, Result};
@@ -48,6 +48,7 @@ pub(crate) struct Local {
     groups: WriteGroups,
     commands: LocalCommands,
     command_time: CommandTime,
+    unsaved_epochs: UnsavedEpochs,
     /// No other process writes to the store, so it knows of every renaming.
     may_have_renamed: AtomicBool,
 }
@@ -59,6 +60,7 @@ impl Local {
             groups: WriteGroups::new(),
             commands: LocalCommands::default(),
             command_time: CommandTime::default(),
+            unsaved_epochs: UnsavedEpochs::default(),
             may_have_renamed: AtomicBool::new(false),
         })
     }
@@ -70,7 +72,7 @@ impl Local {
 }
 
 impl Role for Local {
-    fn open(&self, writer: &Writer, disk: &dyn Disk, dir: &Path) -> Result<Epochs> {
+    fn open(&self, writer: &Writer, disk: &Arc<dyn Disk>, dir: &Path) -> Result<Epochs> {
         if let Some(time_ms) = command_time::load(writer.engine()) {
             writer.raise_time_floor(time_ms);
         }
@@ -80,10 +82,12 @@ impl Role for Local {
             dir,
             writer.clock().wall_ms(),
             writer.runtime().random(),
+            &self.unsaved_epochs,
         )
     }
 
     fn commit(&self, writer: &Writer, write: Arc<Write>) -> Result<Position> {
+        self.unsaved_epochs.retry();
         self.groups.commit(writer, &self.journal, write)
     }
 
@@ -93,7 +97,10 @@ impl Role for Local {
         if batch.is_empty() {
             return writer.confirm_reads(Arc::clone(write)).ok();
         }
-        if write.durability == Durability::Disk || write.size() > INLINE_SIZE_MAX {
+        if write.durability == Durability::Disk
+            || write.size() > INLINE_SIZE_MAX
+            || self.unsaved_epochs.is_pending()
+        {
             return None;
         }
 
@@ -124,6 +131,7 @@ impl Role for Local {
         footprint: Footprint,
         order: &mut Option<Order<'_>>,
     ) -> Result<Appended> {
+        self.unsaved_epochs.retry();
         let mut _forgotten = None;
         let record = |index| _forgotten = writer.record(&mut writer.history(), index, footprint);
         let Some(batch) = write.batch() else {
@@ -185,6 +193,7 @@ impl Role for Local {
     }
 
     fn sync(&self, writer: &Writer) -> Result<()> {
+        self.unsaved_epochs.retry();
         writer.engine().log().sync()?;
         writer.listeners().notify();
         Ok(())
@@ -257,6 +266,7 @@ impl Role for Local {
 
     fn release(&self, engine: &Engine) {
         self.journal.close(engine);
+        self.unsaved_epochs.close();
     }
 }
 

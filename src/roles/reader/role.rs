@@ -75,13 +75,13 @@ impl Reader {
 }
 
 impl Role for Reader {
-    fn open(&self, writer: &Writer, disk: &dyn Disk, dir: &Path) -> Result<Epochs> {
+    fn open(&self, writer: &Writer, disk: &Arc<dyn Disk>, dir: &Path) -> Result<Epochs> {
         // The end of a stale replica's log may be uncommitted, so it reports indexes.
         #[cfg(feature = "replicated")]
         if self.options.stale_replica.is_some() {
             return Ok(Epochs::default());
         }
-        positions::load(writer.engine(), disk, dir)
+        positions::load(writer.engine(), &**disk, dir)
     }
 
     fn check_writable(&self) -> Result<()> {

@@ -270,7 +270,7 @@ impl Role for ReplicatedLog {
     }
 
     /// The epochs are in the replicated state.
-    fn open(&self, _: &Writer, _: &dyn Disk, _: &Path) -> Result<Epochs> {
+    fn open(&self, _: &Writer, _: &Arc<dyn Disk>, _: &Path) -> Result<Epochs> {
         Ok(Epochs::default())
     }
 
