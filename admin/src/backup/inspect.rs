@@ -1,5 +1,7 @@
 //! `backup list` and `backup verify`.
 
+use std::collections::BTreeMap;
+
 use indicatif::HumanBytes;
 use serde_json::json;
 use strandline_backup::format_time;
@@ -23,31 +25,57 @@ fn for_each_archive<T: Send>(
     })
 }
 
-/// Prints the backups. Returns false if there is none, or a manifest is damaged.
-pub fn list(args: &TargetArgs) -> Result<bool> {
-    let catalogs = for_each_archive(args, "listing", |archive, _| archive.catalog())?;
-    if args.json {
-        let archives: Vec<_> = catalogs.iter().map(|(a, catalog)| describe(a, catalog)).collect();
-        outln!("{}", json!({ "archives": archives }));
-    } else {
-        for (archive, catalog) in &catalogs {
-            print(archive, catalog);
-        }
-    }
-    let has_backup = catalogs.iter().any(|(_, catalog)| !catalog.backups.is_empty());
-    Ok(has_backup && catalogs.iter().all(|(_, catalog)| catalog.damaged.is_empty()))
+/// The backups of an archive.
+struct Listing {
+    catalog: Catalog,
+    /// For the name of each backup, the position up to which its log is archived.
+    ends: BTreeMap<String, u64>,
 }
 
-fn describe(archive: &Archive, catalog: &Catalog) -> serde_json::Value {
+impl Listing {
+    fn read(archive: &Archive) -> backup::Result<Self> {
+        let catalog = archive.catalog()?;
+        let mut ends = BTreeMap::new();
+        for backup in &catalog.backups {
+            let position = archive.position_at(backup, catalog.archived_until(backup).0)?;
+            ends.insert(backup.name(), position);
+        }
+        Ok(Self { catalog, ends })
+    }
+
+    fn end(&self, backup: &Backup) -> u64 {
+        self.ends[&backup.name()]
+    }
+}
+
+/// Prints the backups. Returns false if there is none, or a manifest is damaged.
+pub fn list(args: &TargetArgs) -> Result<bool> {
+    let listings = for_each_archive(args, "listing", |archive, _| Listing::read(archive))?;
+    if args.json {
+        let archives: Vec<_> = listings.iter().map(|(a, listing)| describe(a, listing)).collect();
+        outln!("{}", json!({ "archives": archives }));
+    } else {
+        for (archive, listing) in &listings {
+            print(archive, listing);
+        }
+    }
+    let has_backup = listings.iter().any(|(_, listing)| !listing.catalog.backups.is_empty());
+    Ok(has_backup && listings.iter().all(|(_, listing)| listing.catalog.damaged.is_empty()))
+}
+
+fn describe(archive: &Archive, listing: &Listing) -> serde_json::Value {
+    let catalog = &listing.catalog;
     let backup = |backup: &Backup| {
         let (index, time_ms) = catalog.archived_until(backup);
         json!({
             "name": backup.name(),
             "time": format_time(backup.time_ms()),
             "index": backup.index().0,
+            "position": backup.position(),
             "digest": format!("{:016x}", backup.digest()),
             "table_bytes": backup.table_bytes(),
             "archived_index": index.0,
+            "archived_position": listing.end(backup),
             "archived_time": format_time(time_ms),
         })
     };
@@ -59,26 +87,29 @@ fn describe(archive: &Archive, catalog: &Catalog) -> serde_json::Value {
     })
 }
 
-fn print(archive: &Archive, catalog: &Catalog) {
+fn print(archive: &Archive, listing: &Listing) {
+    let catalog = &listing.catalog;
     outln!("{}", archive.url());
-    outln!("  {:<26} {:<24} {:>12} {:>12}", "backup", "time", "index", "tables");
+    outln!("  {:<26} {:<24} {:>16} {:>12}", "backup", "time", "position", "tables");
     let mut reached = None;
     for backup in &catalog.backups {
-        if let Some((index, time_ms)) = reached.filter(|(index, _)| *index < backup.index()) {
-            outln!("  the log has a gap after {}, index {index}", format_time(time_ms));
+        if let Some(((_, time_ms), end)) = reached.filter(|((index, _), _)| *index < backup.index())
+        {
+            outln!("  the log has a gap after {}, position {end}", format_time(time_ms));
         }
-        reached = reached.max(Some(catalog.archived_until(backup)));
+        reached = reached.max(Some((catalog.archived_until(backup), listing.end(backup))));
 
         let name = backup.name();
         let time = format_time(backup.time_ms());
         let size = HumanBytes(backup.table_bytes()).to_string();
-        outln!("  {name:<26} {time:<24} {:>12} {size:>12}", backup.index().0);
+        outln!("  {name:<26} {time:<24} {:>16} {size:>12}", backup.position());
     }
     for (_, error) in &catalog.damaged {
         outln!("  {error}");
     }
-    if let Some((index, time_ms)) = catalog.latest().map(|backup| catalog.archived_until(backup)) {
-        outln!("  the log is archived until {}, index {index}", format_time(time_ms));
+    if let Some(latest) = catalog.latest() {
+        let time = format_time(catalog.archived_until(latest).1);
+        outln!("  the log is archived until {time}, position {}", listing.end(latest));
     } else {
         outln!("  there is no complete backup");
     }

@@ -41,6 +41,7 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
                 "group": store.group.0,
                 "backup": store.backup.name(),
                 "index": store.index.0,
+                "position": store.position,
                 "time": format_time(store.time_ms),
             })
         };
@@ -49,10 +50,10 @@ pub fn restore(args: &RestoreArgs) -> Result<bool> {
         return Ok(true);
     }
 
-    for Restored { group, backup, index, time_ms, .. } in &stores {
+    for Restored { group, backup, position, time_ms, .. } in &stores {
         let name = backup.name();
         let time = format_time(*time_ms);
-        outln!("restored group {group} from backup {name}, up to index {index} at {time}");
+        outln!("restored group {group} from backup {name}, up to position {position} at {time}");
     }
     if let Some(missing) = missing {
         for name in missing {

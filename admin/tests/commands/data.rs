@@ -258,7 +258,9 @@ fn backups_are_listed_verified_and_restored() {
     output(&dir, &format!("restore backups listed --at {time}"));
     assert_eq!(output(&dir, "dump listed"), output(&dir, "dump store"));
     assert_exit(run_in(&dir, "backup verify backups"), 0, "all are intact");
-    assert_exit(run_in(&dir, "restore backups latest"), 0, "restored group 1");
+    let end = format!("position {}", db.position());
+    assert!(list.contains(&end), "{list}");
+    assert_exit(run_in(&dir, "restore backups latest"), 0, &end);
     assert_eq!(output(&dir, "dump latest"), output(&dir, "dump store"));
     output(&dir, &format!("restore backups earlier --json --at {position}"));
     assert_eq!(output(&dir, "dump earlier"), dump);
