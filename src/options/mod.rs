@@ -254,7 +254,8 @@ impl Options {
     /// `default`. Needs the feature `replicated`.
     ///
     /// The data is consistent, but **may be stale**. Its last writes may also be ones that were
-    /// never acknowledged, and that the cluster discards. It has no change feed.
+    /// never acknowledged, and that the cluster discards. It has the positions of the cluster, but
+    /// no change feed.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;

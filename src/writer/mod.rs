@@ -215,8 +215,8 @@ impl Writer {
     }
 
     /// Keeps the epochs that only `earlier` knows, for the snapshots of a read-only store.
-    pub(crate) fn remember_epochs(&mut self, earlier: &Writer) {
-        let mut epochs = (*earlier.epochs).clone();
+    pub(crate) fn remember_epochs(&mut self, earlier: &Epochs) {
+        let mut epochs = earlier.clone();
         epochs.merge(&self.epochs);
         self.epochs = epochs.into();
     }

@@ -153,6 +153,22 @@ fn a_cluster_is_restored_to_the_middle_of_a_large_commit() {
     assert_eq!(drain(db.changes(last_fragment).unwrap()).len(), 1);
 }
 
+#[test]
+fn a_stale_replica_has_the_positions_of_its_cluster() {
+    let cluster = Cluster::new(1);
+    let db = cluster.open(1);
+    let committed = commit(&db, 1)[0];
+    db.close().unwrap();
+
+    // The entry that closes the session may follow the commit.
+    let stale = Db::options().stale_replica(1).open(cluster.dir(1)).unwrap();
+    assert!(stale.position() >= committed);
+    assert_eq!(stale.catch_up().unwrap(), stale.position());
+    let db = cluster.open(1);
+    let later = commit(&db, 1);
+    assert_eq!(positions_after(&db, stale.position()), later);
+}
+
 /// Makes `count` commits, and returns their positions.
 fn commit(db: &Db, count: usize) -> Vec<Position> {
     let put = |_| db.transact_with_position(|tx| tx.put(db, "key", "")).unwrap().1;

@@ -26,6 +26,7 @@ use std::sync::Arc;
 
 use strandline_disk::{Disk, io_error};
 use strandline_engine as engine;
+use strandline_engine::Epochs;
 
 use self::catch_up::{Descriptors, Tail};
 use self::disk::CopyOnWrite;
@@ -62,20 +63,20 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, path: &Path, options: &Options) -> Resu
 
     let began = options.runtime.since_epoch();
     let descriptors = Descriptors::default();
-    let (engine, tail) = recover(disk, path, &options, &descriptors)?;
+    let (engine, replayed, tail) = recover(disk, path, &options, &descriptors)?;
     let reader = Reader::new(Arc::clone(disk), path, options, descriptors, tail);
     reader.note_caught_up(&engine, began.as_millis() as u64);
-    reader.writer(engine)
+    reader.writer(engine, &replayed)
 }
 
-/// Returns an engine with every write that was acknowledged before the call, and the place from
-/// which it can catch up.
+/// Returns an engine with every write that was acknowledged before the call, the epochs in a
+/// replica's state, and the place from which the engine can catch up.
 fn recover(
     real: &Arc<dyn Disk>,
     path: &Path,
     options: &Options,
     descriptors: &Descriptors,
-) -> Result<(engine::Engine, Option<Tail>)> {
+) -> Result<(engine::Engine, Epochs, Option<Tail>)> {
     // Raft may truncate the log of a replica at any time, so only a local store's can be followed.
     let is_local = !is_of_node(&**real, path)?;
     let tail = is_local.then(|| Tail::find(&**real, path)).flatten();
@@ -99,7 +100,7 @@ fn recover(
                 message = "a table was removed".into();
                 continue;
             }
-            Ok(engine) => return Ok((engine, tail)),
+            Ok((engine, replayed)) => return Ok((engine, replayed, tail)),
             Err(error @ Error::Unavailable(_)) => return Err(error),
             Err(error) => error,
         };
@@ -118,7 +119,7 @@ fn recover_once(
     path: &Path,
     options: &Options,
     has_failed: bool,
-) -> Result<engine::Engine> {
+) -> Result<(engine::Engine, Epochs)> {
     let group = options.engine.group;
     if !disk.exists(&group.state_dir(path))? && !is_of_node(&*disk, path)? {
         return Err(Error::NotFound { path: path.into() });
@@ -143,7 +144,7 @@ fn recover_once(
     }
     let (engine, _) = local::recover(disk, path, options, |_| PageCache::UNKNOWN)?;
     written.check(&engine)?;
-    Ok(engine)
+    Ok((engine, Epochs::default()))
 }
 
 /// Copies the WAL's active segment into memory, after a failed attempt. A busy writer can overtake

@@ -9,22 +9,29 @@ use std::sync::Arc;
 
 use strandline_disk::Disk;
 use strandline_engine as engine;
-use strandline_engine::{Changes, Entry, EntryKind, Range, Read, StateMachine};
+use strandline_engine::{Changes, Entry, EntryKind, Epochs, GroupId, Range, Read, StateMachine};
+use strandline_replication::cluster::{ControlConfig, Controller};
 use strandline_replication::group::GroupMachine;
 use strandline_replication::{discard_diverged_log, replication_state_len};
 
 use super::disk::CopyOnWrite;
+use crate::commit::lock;
 use crate::roles::replica::format::INTERNAL;
 use crate::roles::replica::handler::RequestHandler;
+use crate::roles::replica::positions::recovery_number;
+use crate::state::positions::SHIFT_STEP;
 use crate::{Error, Options, Result};
 
 /// Applies the whole log, because only a majority knows how much of it is committed. A log that
 /// a snapshot has replaced is not applied.
+///
+/// It also returns the positions that the cluster gives these entries. If the cluster discards one,
+/// a new term begins an epoch in its place, so no other commit gets that position.
 pub(super) fn recover(
     disk: Arc<CopyOnWrite>,
     path: &Path,
     options: &Options,
-) -> Result<engine::Engine> {
+) -> Result<(engine::Engine, Epochs)> {
     let not_found = || Error::NotFound { path: options.engine.group.dir(path) };
     if !disk.exists(&options.engine.group.state_dir(path))? {
         return Err(not_found());
@@ -35,15 +42,26 @@ pub(super) fn recover(
         .map_err(strandline_node::Error::Replica)?;
     disk.forget_closed_tables();
 
-    let machine =
-        WithoutMembers(GroupMachine::new(Box::new(RequestHandler::new()), Arc::default()));
+    let shift = saved_shift(disk.clone(), path, options.engine.group);
+    let handler = RequestHandler::new();
+    let state = handler.shared();
+    let machine = WithoutMembers(GroupMachine::new(Box::new(handler), Arc::default()));
     let engine = engine::Engine::open_with(disk, path, options.engine.clone(), Box::new(machine))?;
     engine.check_running()?;
 
     // The session of every writer leaves an internal row.
     // A replica without data must not pass for an empty store.
     let has_data = engine.view().range(INTERNAL, Range::all()).next().transpose()?.is_some();
-    if has_data { Ok(engine) } else { Err(not_found()) }
+    let epochs = lock(&state.epochs).shifted(shift);
+    if has_data { Ok((engine, epochs)) } else { Err(not_found()) }
+}
+
+/// Returns the shift in the node's cluster map. The data must be readable even if that is lost.
+fn saved_shift(disk: Arc<CopyOnWrite>, path: &Path, group: GroupId) -> u64 {
+    // The controller never runs, so its settings do not matter.
+    let controller = Controller::open(disk, path, ControlConfig::new(100_000, 0)).ok().flatten();
+    let number = controller.and_then(|controller| recovery_number(controller.map(), group));
+    u64::from(number.unwrap_or(0)) * SHIFT_STEP
 }
 
 /// Executes requests, and ignores the membership of the group.

@@ -46,9 +46,12 @@ impl Reader {
         Arc::new(Self { disk, dir: dir.into(), options, descriptors, tail: tail.into(), renewals })
     }
 
-    pub(super) fn writer(self: &Arc<Self>, engine: Engine) -> Result<Writer> {
+    /// `replayed` has the epochs of a stale replica, which are in no file of their own.
+    pub(super) fn writer(self: &Arc<Self>, engine: Engine, replayed: &Epochs) -> Result<Writer> {
         let writer = Writer::new(engine, Arc::clone(self) as _, &self.options);
-        writer.in_dir(&self.disk, &self.dir, &self.options)
+        let mut writer = writer.in_dir(&self.disk, &self.dir, &self.options)?;
+        writer.remember_epochs(replayed);
+        Ok(writer)
     }
 
     /// Notes that `engine` has all writes from before `time_ms`.
@@ -57,14 +60,14 @@ impl Reader {
     }
 
     /// Recovers a later state than `old`, whose open tables it reuses.
-    fn recover_after(&self, old: &Engine) -> Result<(Engine, Option<Tail>)> {
+    fn recover_after(&self, old: &Engine) -> Result<(Engine, Epochs, Option<Tail>)> {
         let mut options = self.options.clone();
         options.engine.engine.predecessor = old.as_predecessor();
-        let (engine, tail) = recover(&self.disk, &self.dir, &options, &self.descriptors)?;
+        let (engine, replayed, tail) = recover(&self.disk, &self.dir, &options, &self.descriptors)?;
         if !continues(&engine, old, &options) {
             return Err(self.another_store());
         }
-        Ok((engine, tail))
+        Ok((engine, replayed, tail))
     }
 
     fn another_store(&self) -> Error {
@@ -76,9 +79,7 @@ impl Reader {
 
 impl Role for Reader {
     fn open(&self, writer: &Writer, disk: &Arc<dyn Disk>, dir: &Path) -> Result<Epochs> {
-        // The end of a stale replica's log may be uncommitted, so it reports indexes.
-        #[cfg(feature = "replicated")]
-        if self.options.stale_replica.is_some() {
+        if is_stale_replica(&self.options) {
             return Ok(Epochs::default());
         }
         positions::load(writer.engine(), &**disk, dir)
@@ -120,20 +121,23 @@ impl Role for Reader {
         if tail.is_some() {
             current.clock().load_seen_expired();
         } else {
-            let (engine, new_tail) = self.recover_after(current.engine())?;
-            let mut new = self.writer(engine)?;
+            let (engine, replayed, new_tail) = self.recover_after(current.engine())?;
+            let mut new = self.writer(engine, &replayed)?;
 
-            // A copy of the directory has the same log id, but other positions for other commits.
-            // Without any epoch, their file is damaged or missing, and says nothing.
-            let seen = current.engine().applied();
-            let positions = new.positions();
-            if !positions.epochs.is_empty()
-                && seen >= positions.epochs.known_from()
-                && positions.of(seen) != current.positions().of(seen)
-            {
-                return Err(self.another_store());
+            // A stale replica may have lost entries, and their epochs with them.
+            if !is_stale_replica(&self.options) {
+                // A copy of the directory has the same log id, but other positions for other
+                // commits. Without any epoch, their file is damaged or missing, and says nothing.
+                let seen = current.engine().applied();
+                let positions = new.positions();
+                if !positions.epochs.is_empty()
+                    && seen >= positions.epochs.known_from()
+                    && positions.of(seen) != current.positions().of(seen)
+                {
+                    return Err(self.another_store());
+                }
+                new.remember_epochs(&current.positions().epochs);
             }
-            new.remember_epochs(&current);
             *tail = new_tail;
             *lock(writer) = Arc::new(new);
             self.renewals.release();
@@ -161,8 +165,9 @@ impl Role for Reader {
                 let tail = tail?.follow(&*self.disk, &self.dir, &engine)?;
                 Some((engine, Some(tail)))
             });
-            let (engine, tail) =
-                followed.map_or_else(|| self.recover_after(writer.engine()), Ok)?;
+            let recovered =
+                || self.recover_after(writer.engine()).map(|(engine, _, tail)| (engine, tail));
+            let (engine, tail) = followed.map_or_else(recovered, Ok)?;
             Ok(Ahead { engine, tail, current_ms })
         })
     }
@@ -205,6 +210,16 @@ impl Role for Reader {
     }
 }
 
+#[cfg(feature = "replicated")]
+fn is_stale_replica(options: &Options) -> bool {
+    options.stale_replica.is_some()
+}
+
+#[cfg(not(feature = "replicated"))]
+fn is_stale_replica(_: &Options) -> bool {
+    false
+}
+
 /// Returns whether `new` can be a later state of the same store as `old`. Handles know a keyspace
 /// only by its number, so in another store they would silently read other data.
 fn continues(new: &engine::Engine, old: &engine::Engine, options: &Options) -> bool {
@@ -219,9 +234,7 @@ fn continues(new: &engine::Engine, old: &engine::Engine, options: &Options) -> b
     });
 
     // Only a stale replica can lose entries, because its log may be uncommitted.
-    let is_older = new.applied() < old.applied();
-    #[cfg(feature = "replicated")]
-    let is_older = is_older && options.stale_replica.is_none();
+    let is_older = new.applied() < old.applied() && !is_stale_replica(options);
 
     has_same_log && has_same_keyspaces && !is_older
 }

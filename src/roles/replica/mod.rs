@@ -22,7 +22,7 @@ mod executor;
 pub(crate) mod format;
 pub(crate) mod handler;
 pub(crate) mod host;
-mod positions;
+pub(crate) mod positions;
 pub(crate) mod preparation;
 pub(crate) mod proof;
 pub(crate) mod proposer;

@@ -12,8 +12,8 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use strandline_engine::{Entry, EntryKind, Epochs, Index};
-use strandline_replication::cluster::ClusterVersion;
+use strandline_engine::{Entry, EntryKind, Epochs, GroupId, Index};
+use strandline_replication::cluster::{ClusterMap, ClusterVersion};
 
 use super::host::Host;
 use crate::commit::lock;
@@ -66,6 +66,11 @@ impl TermEpochs {
     }
 }
 
+/// Returns the number of the recovery that has last rebuilt `group`.
+pub(crate) fn recovery_number(map: &ClusterMap, group: GroupId) -> Option<u32> {
+    Some(map.groups.get(&group)?.recovery.as_ref()?.seed.generation())
+}
+
 /// Combines the epochs of a replica with the shift in its cluster map.
 pub(super) struct ReplicaPositions {
     host: Arc<dyn Host>,
@@ -95,9 +100,7 @@ impl ReplicaPositions {
     }
 
     pub(super) fn shift(&self) -> u64 {
-        let in_map = self.host.map().and_then(|map| {
-            Some(map.groups.get(&self.host.group_id())?.recovery.as_ref()?.seed.generation())
-        });
+        let in_map = self.host.map().and_then(|map| recovery_number(&map, self.host.group_id()));
         let number = match in_map {
             Some(number) => self.recovery_number.fetch_max(number, Ordering::Relaxed).max(number),
             None => self.recovery_number.load(Ordering::Relaxed),
