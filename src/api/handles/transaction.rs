@@ -337,8 +337,9 @@ impl Transaction {
     ///   ahead. It runs at 90 % of its speed until the clock has caught up, or until you call
     ///   [`Db::reset_time`](crate::Db::reset_time).
     ///   [`Statistics::clock_set_back`](crate::Statistics) shows the difference.
-    /// - A local store does not save that time, so it follows a clock that was set back while the
-    ///   store was closed.
+    /// - A local store saves that time only with a command that writes. If the clock is set back
+    ///   while the store is closed, the time can fall below what a later command has seen that
+    ///   wrote nothing. Let a command write if you rely on its time.
     pub fn now(&self) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_millis(self.time.now_ms)
     }
