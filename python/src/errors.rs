@@ -129,6 +129,7 @@ fn of_store(error: &Error) -> PyErr {
         Error::Backup(_) => "BackupError",
         _ => "StorageError",
     };
+
     raise(class, message(error))
 }
 

@@ -78,7 +78,8 @@ pub(crate) fn begin(
                 "the disk is full; if the store stops before there is room, a change feed will not \
                  resume at the positions of this run"
             );
-            let (disk, epochs) = (Arc::clone(disk), epochs.clone());
+            let disk = Arc::clone(disk);
+            let epochs = epochs.clone();
             *lock(&unsaved.file) = Some(File { disk, dir: dir.into(), log_id: wal.id(), epochs });
             unsaved.is_pending.store(true, Ordering::Release);
         }

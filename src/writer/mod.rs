@@ -112,7 +112,7 @@ pub(crate) enum Claims {
     Ignore,
 }
 
-/// What the writer remembers of a write once that is appended.
+/// The keys of a write, which the writer remembers once that is appended.
 pub(crate) struct Footprint {
     pub write_set: WriteSet,
     /// For the removal of index rows that the write leaves behind; see `orphans`.

@@ -59,7 +59,7 @@ pub(crate) struct Snapshot {
     messages: Receiver<Message>,
     /// The thread ends when the sender is dropped.
     thread: Option<(Sender<()>, JoinHandle<()>)>,
-    /// What [`check`](Self::check) must read itself, because there is no thread.
+    /// The data that [`check`](Self::check) must read itself, because there is no thread.
     unchecked: Cell<Option<(View, Index)>>,
 }
 

@@ -81,11 +81,14 @@ impl Part {
 
         let is_like_string = std::mem::needs_drop::<T>()
             && [size_of::<String>(), size_of::<Box<str>>()].contains(&size_of_val(part));
-        let form = match () {
-            () if !is_text => Form::Fields,
-            () if lends_text(part) => Form::HeldText,
-            () if is_like_string => Form::CopiedText,
-            () => Form::FormattedText,
+        let form = if !is_text {
+            Form::Fields
+        } else if lends_text(part) {
+            Form::HeldText
+        } else if is_like_string {
+            Form::CopiedText
+        } else {
+            Form::FormattedText
         };
         Some(Self { rust_type, bytes, form })
     }
