@@ -16,10 +16,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use strandline_disk::Disk;
+use strandline_disk::sync::lock;
 use strandline_engine::{Engine, Entry, EntryHeader, EntryKind, Epochs, Index};
 use strandline_wal::{Lsn, Wal};
 
-use crate::commit::lock;
 use crate::{Position, Result};
 
 /// The shift for each unit of a recovery's number. It is more than the entries that a log retains

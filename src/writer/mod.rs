@@ -215,7 +215,7 @@ impl Writer {
     }
 
     /// Keeps the epochs that only `earlier` knows, for the snapshots of a read-only store.
-    pub(crate) fn remember_epochs(&mut self, earlier: &Epochs) {
+    pub(crate) fn remember_epochs(&mut self, earlier: &engine::Epochs) {
         let mut epochs = earlier.clone();
         epochs.merge(&self.epochs);
         self.epochs = epochs.into();
