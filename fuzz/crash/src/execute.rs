@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use strandline::testing::RECOVERS_WITHIN;
 use strandline::{
-    AsKey, AsValue, Batch, Change, Db, Durability, Error, Holder, KeyType, Position, Readable,
-    Snapshot, Transaction, ValueType,
+    AsKey, AsValue, Batch, Change, Db, Durability, Error, Holder, KeyType, Position, Problem,
+    ProblemKind, Readable, Snapshot, Transaction, ValueType,
 };
 use strandline_disk::simulated::{Fault, Survival};
 
@@ -676,15 +676,24 @@ impl Runner<'_> {
         batch.set_durability(Durability::Disk);
         let outcome = complete(batch.commit_async());
         ensure(outcome.is_err(), || "a write succeeds although the disk fails".into())?;
-        let outcome = self.machine.run_jobs(OUTAGE_TIME);
-        ensure(outcome.is_err(), || "the store resumes although the disk fails".into())?;
+
+        // A write that has to wait for a flush fails with it, before it reaches the log. That does
+        // not stop the store, and the write must have no effect.
+        let is_stop = |problem: &Problem| problem.kind == ProblemKind::StorageFailed;
+        let has_stopped = db.health().problems.iter().any(is_stop);
+        let is_running = self.machine.run_jobs(OUTAGE_TIME).is_ok();
+        ensure(!(has_stopped && is_running), || {
+            "the store resumes although the disk fails".into()
+        })?;
 
         // The failed write takes effect before those of the jobs.
         self.machine.heal();
         let resumed = self.machine.run_jobs(RECOVERS_WITHIN);
         ensure(resumed.is_ok(), || format!("the store does not resume: {resumed:?}"))?;
-        self.model.acknowledge(self.model.state().after(&[write]));
-        self.model.sync();
+        if has_stopped {
+            self.model.acknowledge(self.model.state().after(&[write]));
+            self.model.sync();
+        }
         self.record_commits(&db, None, Ok(()))?;
         self.read_everything(&db)
     }
