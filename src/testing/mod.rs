@@ -183,6 +183,11 @@ impl TestDisk {
         let note = |db: Db| (failure_of(&db).is_err(), db.store().applied(), db);
         let stores: Vec<_> = self.writers().into_iter().map(note).collect();
         self.jobs.pass(by);
+
+        // A simulated engine flushes within writes. A real one also retries a failed flush without.
+        for engine in stores.iter().filter_map(|(.., db)| db.store().engine().ok()) {
+            while matches!(engine.work(), Ok(strandline_engine::Worked::Done)) {}
+        }
         self.jobs.run_all();
 
         // The call of another thread, or a future that nobody polls, waits while the clock jumps.
