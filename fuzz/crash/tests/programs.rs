@@ -46,6 +46,15 @@ fn a_short_value_is_not_taken_for_an_erased_one() {
     pass(seed, Program::from_seed(seed));
 }
 
+/// Regression: a write failed for a flush, and a reader took its writer's store for a copy.
+#[test]
+fn a_failed_flush_and_an_opening_on_a_full_disk_are_survived() {
+    let _turn = take_turn();
+    for seed in [338, 388] {
+        pass(seed, Program::from_seed(seed));
+    }
+}
+
 /// `STRANDLINE_STRIDE` sets the step between the operations that are tried, and
 /// `STRANDLINE_EXHAUSTIVE=1` lowers its default.
 #[test]

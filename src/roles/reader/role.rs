@@ -133,6 +133,7 @@ impl Role for Reader {
                 if !positions.epochs.is_empty()
                     && seen >= positions.epochs.known_from()
                     && positions.of(seen) != current.positions().of(seen)
+                    && has_other_entry(new.engine(), current.engine(), seen)
                 {
                     return Err(self.another_store());
                 }
@@ -218,6 +219,14 @@ fn is_stale_replica(options: &Options) -> bool {
 #[cfg(not(feature = "replicated"))]
 fn is_stale_replica(_: &Options) -> bool {
     false
+}
+
+/// Returns whether two logs disagree on the entry `index`, to which they give different positions.
+/// They need not, because a writer that has opened on a full disk saves its epoch late. A feed
+/// cannot resume before an entry that `new` has trimmed, so that entry does not matter.
+fn has_other_entry(new: &Engine, old: &Engine, index: Index) -> bool {
+    let read = |engine: &Engine| engine.log().read(strandline_wal::Lsn(index.0)).ok().flatten();
+    read(new).zip(read(old)).is_some_and(|(new, old)| new[..] != old[..])
 }
 
 /// Returns whether `new` can be a later state of the same store as `old`. Handles know a keyspace
