@@ -145,17 +145,17 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
     const CANARIES: &[(&str, u64)] = &[
         ("wal/no-directory-sync-after-create", 0),
         ("disk/no-directory-sync-after-rename", 13),
-        ("wal/corruption-taken-for-torn-tail", 231),
+        ("wal/corruption-taken-for-torn-tail", 413),
         ("wal/sync-error-ignored", 4),
         ("wal/sync-retried-and-believed", 14),
         ("wal/recovery-trusts-page-cache", 93),
         ("wal/recycled-groups-valid-again", 2),
         ("wal/checksum-not-verified", 275),
         ("engine/compaction-drops-needed", 0),
-        ("wal/position-not-covered", 4395),
+        ("wal/position-not-covered", 6189),
         ("engine/rewrite-drops-live-value", 63),
         ("wal/gap-acknowledged", 33),
-        ("engine/block-verified-only-once", 466),
+        ("engine/block-verified-only-once", 533),
         ("disk/reserve-spent-on-growth", 34),
         ("disk/reserve-not-held", 34),
         ("engine/range-tombstone-forgotten-early", 3),
@@ -163,13 +163,13 @@ fn every_canary_that_the_public_api_can_reach_is_caught() {
         ("wal/group-overtakes-zeros", 265),
         ("engine/ingested-tables-taken-for-orphans", 48),
         ("engine/ingested-index-ignored", 1),
-        ("library/range-deletion-causes-no-conflict", 179),
+        ("library/range-deletion-causes-no-conflict", 244),
         ("library/undone-writes-committed", 3),
         ("engine/rename-not-in-manifest", 5),
         ("engine/swap-half-applied", 8),
         ("library/renewed-key-purged", 2),
         ("wal/erasure-recycles-segments", 0),
-        ("wal/erasure-keeps-stale-tails", 29),
+        ("wal/erasure-keeps-stale-tails", 289),
         ("engine/erasure-skips-compaction", 0),
         ("engine/erasure-keeps-value-files", 5),
         ("engine/erasure-ignores-readers", 0),
@@ -220,7 +220,7 @@ fn the_canaries_of_windows_are_caught_only_with_its_rules() {
     let _turn = take_turn();
 
     // Each search starts at a seed that has caught the canary before.
-    for (name, first) in [("disk/name-not-flushed", 2), ("disk/removal-not-flushed", 139)] {
+    for (name, first) in [("disk/name-not-flushed", 2), ("disk/removal-not-flushed", 182)] {
         let program = |seed| Program::from_seed(seed).aiming(Aim::LeastTried(Arc::default()));
         canary::switch_on(name);
         let found =

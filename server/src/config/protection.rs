@@ -10,7 +10,7 @@
 //! | with another `requirepass` than it had | That replaces the passwords that commands have set. |
 //! | without the users that protected it | It is refused. |
 //!
-//! A standalone server follows the second rule too, with a [`LastPassword`] in its own directory.
+//! A standalone server follows the second rule too, with a `LastPassword` in its own directory.
 //!
 //! A backup has the cluster's settings. For a standalone server, it has a [`Login`] instead, which
 //! the restored server turns into a saved `requirepass`.
