@@ -178,6 +178,8 @@ fn formats_of(name: &str, bytes: &[u8]) -> Vec<String> {
         [_, _, _, _, _, _, ..] if name == "cluster-map" => vec![format!("{name} {}", version(4))],
         // These have no version, and their first bytes can look like any magic.
         _ if ["starts", "peer-positions", "RESERVE"].contains(&name) => Vec::new(),
+        // This has its version in its magic.
+        [b'S', b'L', b'P', number, ..] if name == "POSITIONS" => vec![format!("{name} {number}")],
         [b'S', b'L', ..] => vec![magic(4)],
         [b'S', b't', b'r', ..] => vec![magic(8)],
         [b'S', b'T', b'R', ..] => {
