@@ -1,7 +1,7 @@
 //! Gives a store its time, random numbers, jobs and threads, and the means to wait.
 //!
 //! A store gets a [`Runtime`] when it opens, and runs the same code on each. The real one uses the
-//! operating system and the [pool](crate::pool). The others implement [`Simulation`]:
+//! operating system and the [pool]. The others implement [`Simulation`]:
 //!
 //! | runtime | time | where jobs run |
 //! |---|---|---|
