@@ -18,7 +18,6 @@ const ROUND_TRIP_GUESS: Duration = Duration::from_millis(250);
 pub(crate) enum Reach {
     ThisProcess,
     /// The claim is announced in the replicated log, which costs round trips.
-    #[cfg_attr(not(feature = "replicated"), expect(dead_code))]
     AllNodes,
 }
 
