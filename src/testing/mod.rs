@@ -208,7 +208,9 @@ impl TestDisk {
         }
 
         // The jobs report to nobody, but the caller may rely on their work.
-        stores.iter().try_for_each(|(.., db)| failure_of(db))?;
+        for (.., db) in &stores {
+            failure_of(db)?;
+        }
         if self.disk.counters().faults > faults {
             let cause = std::io::Error::other("a fault has hit the background work of a store");
             return Err(Error::Storage(StorageError::new(cause)));
