@@ -247,9 +247,11 @@ fn the_consumers_of_a_replicated_store_resume_at_their_saved_positions() {
                     check_feed(db, &dir, name);
                     check_data(db, rounds);
                 }
-                if opening == 2 {
+                // The lost nodes of a recovered cluster would have to be removed first.
+                let is_raised = name != "recovered-cluster";
+                if is_raised && opening == 2 {
                     wait_for(|| stores[0].group().unwrap().raise_cluster_version().ok());
-                } else if opening == 3 {
+                } else if is_raised && opening == 3 {
                     stores[0].put("after the upgrade", "").unwrap();
                     assert!(stores[0].position().0 > 1 << 24, "{name} has begun no epoch");
                 }
